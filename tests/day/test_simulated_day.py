@@ -8,7 +8,7 @@ import pytest
 
 from support.settings import BINARY, CACHE, REPOSITORY, TARGET
 
-GENERATOR = TARGET / "release/streamcast-perf"
+GENERATOR = TARGET / "quick/streamcast-perf"
 
 
 @pytest.mark.exclusive

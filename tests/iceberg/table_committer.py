@@ -111,10 +111,10 @@ class Committer:
         binary = os.environ.get("LAKE_TABLE")
         if not binary:
             target = Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target"))
-            found = [target / profile / "examples" / "lake_table" for profile in ("checked/release", "release", "debug")]
+            found = [target / profile / "examples" / "lake_table" for profile in ("checked/quick", "quick", "debug")]
             binary = next((path for path in found if path.exists()), None)
             if not binary:
-                raise FileNotFoundError("no examples/lake_table; cargo build --release --example lake_table")
+                raise FileNotFoundError("no examples/lake_table; cargo build --profile quick --example lake_table")
         self.process = subprocess.Popen([str(binary)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
                                         env=os.environ | (environment or {}))
 

@@ -11,7 +11,7 @@ from support.settings import BINARY, REPOSITORY, TARGET
 pytestmark = pytest.mark.exclusive
 
 #: The build with debug assertions, which `cargo xtask test perf` creates.
-GENERATOR = TARGET / "checked/release/streamcast-perf"
+GENERATOR = TARGET / "checked/quick/streamcast-perf"
 SCENARIOS = REPOSITORY / "perf/scenarios"
 SHORT = ["--repeats", "1", "--time-scale", "0.1"]
 #: Exit status of a run that has results but also warnings. Warnings about the machine are acceptable here.

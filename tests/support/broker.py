@@ -1,4 +1,4 @@
-"""Starts the release binary in a temporary directory, with any configuration, and talks to it.
+"""Starts the broker in a temporary directory, with any configuration, and talks to it.
 
 Unlike the conformance suite, these tests start the binary directly and use the adapter only to translate stream
 declarations. A test without broker settings can also run against the Python reference server:

@@ -10,9 +10,9 @@ REPOSITORY = TESTS.parent
 CACHE = TESTS / ".cache"
 TARGET = REPOSITORY / os.environ.get("CARGO_TARGET_DIR", "target")
 #: The broker under test.
-BINARY = os.environ.get("STREAMCAST_BIN", str(TARGET / "release/streamcast-uring"))
+BINARY = os.environ.get("STREAMCAST_BIN", str(TARGET / "quick/streamcast-uring"))
 #: Directory of the example programs of the Rust client.
-RUST_EXAMPLES = Path(os.environ.get("RUST_EXAMPLES", TARGET / "checked/release/examples"))
+RUST_EXAMPLES = Path(os.environ.get("RUST_EXAMPLES", TARGET / "checked/quick/examples"))
 #: The program that runs conformance scenarios with the Rust client.
 RUST_SCENARIOS = RUST_EXAMPLES.parent / "client-scenarios"
 #: Conformance adapters, which start this broker and the Python reference server.

@@ -1,11 +1,14 @@
 //! Builders for cargo command lines.
 
-use std::env;
 use std::path::PathBuf;
 use std::process::Command;
+use std::{env, fs};
 
 use crate::job::{Result, TaskError, output};
 use crate::setup;
+
+/// The settings that [`checked`] applies to each member of the workspace.
+const CHECKED_SETTINGS: &str = "opt-level = 0, debug-assertions = true, overflow-checks = true";
 
 /// The target directory, as an absolute path.
 pub(crate) fn target_dir() -> PathBuf {
@@ -14,7 +17,7 @@ pub(crate) fn target_dir() -> PathBuf {
 
 /// The directory that receives the binaries built by [`checked`].
 pub(crate) fn checked_dir() -> PathBuf {
-    target_dir().join("checked/release")
+    target_dir().join("checked/quick")
 }
 
 /// `cargo` with the given whitespace-separated arguments.
@@ -24,23 +27,50 @@ pub(crate) fn command(args: &str) -> Command {
     command
 }
 
-/// A workspace-wide cargo command that compiles our crates with clippy, debug assertions and no optimisation.
+/// A cargo command that compiles our crates with clippy, debug assertions and no optimisation. Warnings are errors.
 ///
-/// Lint and tests share this one build, and it shares its dependencies with the release build, because dependencies
-/// dominate a clean build. The unoptimised binaries go to [`checked_dir`], away from the release binaries.
-///
-/// Warnings are errors only on the workspace's `rust-version`: a newer toolchain adds lints and must not fail the run.
+/// Lint and tests share this one build, and it shares its dependencies with the `quick` profile, because dependencies
+/// dominate a clean build. That holds only with `--workspace`: fewer packages enable fewer features of the dependencies.
+/// The unoptimised binaries go to [`checked_dir`], away from the broker that the Python suites test.
 pub(crate) fn checked(args: &str) -> Result<Command> {
-    let pinned = rustc_version()?.starts_with(concat!("rustc ", env!("CARGO_PKG_RUST_VERSION"), "."));
-    // clippy-driver splits CLIPPY_ARGS at this separator.
-    let level = if pinned { "-D__CLIPPY_HACKERY__warnings" } else { "--cap-lints=warn" };
+    // nextest's own `--profile` selects a test configuration.
+    let profile_option = if args.starts_with("nextest") { "--cargo-profile" } else { "--profile" };
     let mut command = command(args);
     command
-        .args(["--release", "--config", "tests/support/checked.toml", "--workspace", "--locked"])
+        .args([profile_option, "quick", "--locked", "--config"])
+        .arg(write_checked_config()?)
         .env("CARGO_BUILD_BUILD_DIR", target_dir())
         .env("CARGO_TARGET_DIR", target_dir().join("checked"))
         .env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver")
-        .env("CLIPPY_ARGS", format!("{level}__CLIPPY_HACKERY__"));
+        .env("CLIPPY_ARGS", "-Dwarnings");
+    Ok(command)
+}
+
+/// Writes a cargo configuration file with an override for each workspace member, and returns its path.
+///
+/// Cargo's `"*"` pattern matches only dependencies, so the members have to be named.
+fn write_checked_config() -> Result<PathBuf> {
+    let members = output(&mut command("tree --locked --workspace --depth 0 --prefix none"))?;
+    let mut config = String::from("[profile.quick.package]\n");
+    for name in members.lines().filter_map(|line| line.split_whitespace().next()) {
+        config += &format!("{name} = {{ {CHECKED_SETTINGS} }}\n");
+    }
+    let directory = target_dir().join("checked");
+    fs::create_dir_all(&directory)?;
+    let path = directory.join("members.toml");
+    fs::write(&path, config)?;
+    Ok(path)
+}
+
+/// A cargo command that builds for the host with AddressSanitizer and the additional `rustflags`.
+pub(crate) fn sanitized(args: &str, rustflags: &str) -> Result<Command> {
+    let mut command = command(args);
+    command
+        // Passing `--target` keeps RUSTFLAGS away from build scripts and procedural macros.
+        .args(["--locked", "--target", &host()?])
+        .env("RUSTFLAGS", format!("-Zsanitizer=address {rustflags}"))
+        // The stable toolchain ships the sanitizer's runtime. Only the flag is unstable.
+        .env("RUSTC_BOOTSTRAP", "1");
     Ok(command)
 }
 
@@ -52,11 +82,7 @@ pub(crate) fn nightly(args: &str) -> Result<Command> {
     }
 }
 
-/// The host's target triple. Passing it as `--target` keeps RUSTFLAGS away from build scripts and procedural macros.
+/// The host's target triple.
 pub(crate) fn host() -> Result<String> {
     output(setup::command("rustc").args(["--print", "host-tuple"]))
-}
-
-fn rustc_version() -> Result<String> {
-    output(setup::command("rustc").arg("--version"))
 }

@@ -3,48 +3,50 @@
 use std::collections::BTreeSet;
 
 use crate::job::{Result, SubprocessJob, TaskError, output};
-use crate::{cargo, setup};
+use crate::test::SuiteGroup;
+use crate::{cargo, scripts, setup};
 
-/// When a [`CargoCheck`] runs without being named on the command line.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum CargoCheckGroup {
-    /// The check runs in both `cargo xtask lint` and `cargo xtask test`.
-    Lint,
-    /// The check runs in `cargo xtask test`, but not in `cargo xtask lint`.
-    Test,
-    /// The check runs only when it is named on the command line.
-    OptIn,
-}
-
-/// A lint check or test suite that runs through cargo.
-pub(crate) struct CargoCheck {
+/// A lint check or Rust test suite.
+pub(crate) struct Check {
     pub(crate) name: &'static str,
-    pub(crate) group: CargoCheckGroup,
+    pub(crate) group: SuiteGroup,
     pub(crate) timeout_minutes: u64,
     pub(crate) run: fn(&SubprocessJob) -> Result,
     pub(crate) about: &'static str,
 }
 
 #[rustfmt::skip]
-pub(crate) const CHECKS: &[CargoCheck] = {
-    use CargoCheckGroup::{Lint, OptIn, Test};
+pub(crate) const CHECKS: &[Check] = {
+    use SuiteGroup::{Full, Lint, OptIn, Test};
     &[
-        CargoCheck { name: "format", group: Lint, timeout_minutes: 2, run: format,
+        Check { name: "format", group: Lint, timeout_minutes: 2, run: format,
                 about: "rustfmt." },
-        CargoCheck { name: "features", group: Lint, timeout_minutes: 10, run: features,
+        Check { name: "python-lint", group: Lint, timeout_minutes: 20, run: scripts::lint_python,
+                about: "Ruff, on the Python files that xtask/lint/exempt.txt does not list." },
+        Check { name: "python-types", group: Lint, timeout_minutes: 20, run: scripts::type_check_python,
+                about: "Strict mypy, on the same files except tests." },
+        Check { name: "js-lint", group: Lint, timeout_minutes: 20, run: scripts::lint_javascript,
+                about: "Oxlint, on the JavaScript and TypeScript files that xtask/lint/exempt.txt does not list." },
+        Check { name: "js-types", group: Lint, timeout_minutes: 20, run: scripts::type_check_javascript,
+                about: "Strict tsc, on the same files except tests." },
+        Check { name: "features", group: Lint, timeout_minutes: 10, run: features,
                 about: "The broker and the tests enable the same dependency features, so they share one build." },
-        CargoCheck { name: "client-deps", group: Lint, timeout_minutes: 10, run: client_dependencies,
+        Check { name: "client-deps", group: Lint, timeout_minutes: 10, run: client_dependencies,
                 about: "The client crate depends on neither glommio, SQLite nor Parquet." },
-        CargoCheck { name: "clippy", group: Lint, timeout_minutes: 60, run: clippy,
-                about: "Clippy; warnings are errors on the workspace's rust-version." },
-        CargoCheck { name: "rustdoc", group: Lint, timeout_minutes: 30, run: rustdoc,
+        Check { name: "fuzz-lock", group: Lint, timeout_minutes: 10, run: fuzz_lock_file,
+                about: "fuzz/Cargo.lock is up to date. If not, run `cargo update --workspace` in fuzz/." },
+        Check { name: "clippy", group: Lint, timeout_minutes: 60, run: clippy,
+                about: "Clippy, on every target of the workspace. Warnings are errors." },
+        Check { name: "rustdoc", group: Lint, timeout_minutes: 30, run: rustdoc,
                 about: "The API documentation builds without warnings." },
-        CargoCheck { name: "unit", group: Test, timeout_minutes: 60, run: unit,
-                about: "Unit, property, integration and documentation tests of the workspace." },
-        CargoCheck { name: "miri", group: OptIn, timeout_minutes: 30, run: miri,
+        Check { name: "unit", group: Test, timeout_minutes: 60, run: unit,
+                about: "Unit, property, integration and documentation tests, and a replay of the fuzz seeds." },
+        Check { name: "perf-unit", group: Full, timeout_minutes: 30, run: perf_unit,
+                about: "The Rust tests of the load generator." },
+        Check { name: "miri", group: OptIn, timeout_minutes: 30, run: miri,
                 about: "The unsafe code of shards/ under Miri (needs nightly with miri and rust-src)." },
-        CargoCheck { name: "asan", group: OptIn, timeout_minutes: 60, run: asan,
-                about: "shards/ and the SQLite VFS shims under AddressSanitizer (needs nightly)." },
+        Check { name: "asan", group: OptIn, timeout_minutes: 60, run: asan,
+                about: "shards/ and the SQLite VFS shims under AddressSanitizer." },
     ]
 };
 
@@ -54,9 +56,10 @@ const SERVER_ONLY_PACKAGES: [&str; 4] = ["glommio", "rusqlite", "libsqlite3-sys"
 /// Test filters for Miri, which supports neither io_uring nor our socket options nor CPU pinning.
 const MIRI_FILTERS: &str = "ring:: connection::state:: timer_wheel:: frame:: decoder:: handshake:: inbox::";
 
-/// Regenerates the generated reference pages (or, without `update`, checks them) and builds the API documentation.
+/// Regenerates the generated reference pages (or, without `update`, checks them) and checks the API documentation.
 pub(crate) fn docs(job: &SubprocessJob, update: bool) -> Result {
-    let mut test = cargo::checked("test --test reference_docs --test error_reference")?;
+    let mut test = cargo::checked("test --workspace --test integration")?;
+    test.args(["--", "reference_docs::", "error_reference::"]);
     if update {
         test.env("UPDATE_DOCS", "1");
     }
@@ -87,6 +90,10 @@ fn client_dependencies(_: &SubprocessJob) -> Result {
     fail_if_any("streamcast-client depends on", packages.filter(|name| SERVER_ONLY_PACKAGES.contains(name)))
 }
 
+fn fuzz_lock_file(_: &SubprocessJob) -> Result {
+    dependency_tree("--manifest-path fuzz/Cargo.toml").map(drop)
+}
+
 fn fail_if_any<'a>(message: &str, findings: impl Iterator<Item = &'a str>) -> Result {
     let findings: Vec<&str> = findings.collect();
     if findings.is_empty() { Ok(()) } else { Err(TaskError::Failed(format!("{message}:\n{}", findings.join("\n")))) }
@@ -95,16 +102,31 @@ fn fail_if_any<'a>(message: &str, findings: impl Iterator<Item = &'a str>) -> Re
 // Use `cargo build --all-targets`: `cargo test --no-run` would compile the examples as tests, but other suites run them
 // as programs.
 fn clippy(job: &SubprocessJob) -> Result {
-    job.run(&mut cargo::checked("build --all-targets")?)
+    job.run(&mut cargo::checked("build --workspace --all-targets --keep-going")?)
 }
 
+// `cargo doc` would compile every dependency again, as metadata. For doctests, cargo gives rustdoc the libraries that
+// are already built, so a wrapper turns those invocations into documentation builds.
 fn rustdoc(job: &SubprocessJob) -> Result {
-    job.run(cargo::command("doc --release --locked --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings"))
+    let mut libraries = cargo::checked("test --workspace --doc --no-fail-fast")?;
+    job.run(libraries.env("RUSTDOC", setup::repository().join("xtask/lint/rustdoc")))?;
+    // These have no doctests, and they depend only on libc.
+    let mut tools = cargo::command("doc --locked --no-deps --package xtask --package streamcast-faults");
+    job.run(tools.env("RUSTDOCFLAGS", "-D warnings"))
 }
 
 fn unit(job: &SubprocessJob) -> Result {
-    let run = |args| {
-        let mut command = cargo::checked(args)?;
+    rust_tests(job, "--workspace --exclude streamcast-perf")
+}
+
+fn perf_unit(job: &SubprocessJob) -> Result {
+    rust_tests(job, "--package streamcast-perf")
+}
+
+/// Runs the tests of the packages that the cargo arguments in `packages` select, with nextest if it is installed.
+fn rust_tests(job: &SubprocessJob, packages: &str) -> Result {
+    let run = |subcommand| {
+        let mut command = cargo::checked(&format!("{subcommand} --no-fail-fast {packages}"))?;
         // Use three test threads on small machines, because many tests mostly wait. With a low `RLIMIT_MEMLOCK`, more
         // than three at once could run out of locked memory.
         if setup::memlock_is_low() || std::thread::available_parallelism()?.get() < 3 {
@@ -113,11 +135,11 @@ fn unit(job: &SubprocessJob) -> Result {
         job.run(&mut command)
     };
     if output(&mut cargo::command("nextest --version")).is_err() {
-        return run("test --no-fail-fast");
+        return run("test");
     }
     // nextest does not run doctests.
-    let tests = run("nextest run --no-fail-fast");
-    run("test --doc --no-fail-fast").and(tests)
+    let tests = run("nextest run");
+    run("test --doc").and(tests)
 }
 
 fn miri(job: &SubprocessJob) -> Result {
@@ -129,11 +151,9 @@ fn miri(job: &SubprocessJob) -> Result {
 }
 
 fn asan(job: &SubprocessJob) -> Result {
-    for selection in ["-p streamcast-shards", "-p streamcast-journal -- vfs::"] {
-        let mut test = cargo::nightly(&format!("test --locked --lib --target {} {selection}", cargo::host()?))?;
-        job.run(
-            test.env("RUSTFLAGS", "-Zsanitizer=address").env("CARGO_TARGET_DIR", cargo::target_dir().join("asan")),
-        )?;
+    for (package, filter) in [("streamcast-shards", None), ("streamcast-journal", Some("vfs::"))] {
+        let mut test = cargo::sanitized(&format!("test --lib --package {package}"), "")?;
+        job.run(test.args(filter).env("CARGO_TARGET_DIR", cargo::target_dir().join("asan")))?;
     }
     Ok(())
 }

@@ -45,10 +45,8 @@ if [ "$1" = remove ] && [ -d /run/systemd/system ]; then
 fi
 "#;
 
-/// Builds the broker with the given cargo profile and packages it.
-pub(crate) fn run(profile: &str) -> Result {
-    // `target/dist` is also Cargo's output directory for the `dist` profile, so only the staging subdirectory is
-    // cleared.
+/// Builds the broker with the `release` profile and packages it.
+pub(crate) fn run() -> Result {
     let out = cargo::target_dir().join("dist");
     let staging = out.join("staging");
     if staging.exists() {
@@ -58,16 +56,10 @@ pub(crate) fn run(profile: &str) -> Result {
     fs::create_dir_all(&assets)?;
 
     let job = SubprocessJob::interactive();
-    let overrides = if profile == "dist" { full_optimisation(&fs::read_to_string("Cargo.toml")?) } else { Vec::new() };
-    let cargo = |args: &str| {
-        let mut command = cargo::command(args);
-        command.args(["--locked", "--profile", profile]).args(&overrides);
-        command
-    };
-    job.run(&mut cargo("build --bin streamcast-uring"))?;
-    job.run(cargo("run --example generate_assets").arg("--").arg(&assets))?;
+    job.run(&mut cargo::command("build --release --locked --bin streamcast-uring"))?;
+    job.run(cargo::command("run --release --locked --example generate_assets --").arg(&assets))?;
 
-    let binary = cargo::target_dir().join(if profile == "dev" { "debug" } else { profile }).join(NAME);
+    let binary = cargo::target_dir().join("release").join(NAME);
     install_files(&job, &binary, &assets, &root.join("usr"))?;
     job.run(setup::command("chmod").args(["-R", "u=rwX,go=rX"]).arg(&root))?;
     println!("{}", tarball(&job, &root, &out)?.display());
@@ -79,24 +71,14 @@ pub(crate) fn run(profile: &str) -> Result {
     Ok(fs::remove_dir_all(staging)?)
 }
 
-/// Cargo arguments that restore `opt-level = 3` for the dependencies that the release profile optimises less.
-///
-/// The release profile lowers them to shorten the build, and `dist` would inherit those overrides.
-fn full_optimisation(manifest: &str) -> Vec<String> {
-    let section = manifest.lines().skip_while(|&line| line != "[profile.release.package]").skip(1);
-    let settings = section.take_while(|line| !line.starts_with('[')).filter(|line| !line.starts_with('#'));
-    let packages = settings.filter_map(|line| Some(line.split_once(".opt-level")?.0));
-    packages.map(|package| format!("--config=profile.dist.package.{package}.opt-level=3")).collect()
-}
-
 fn install_files(job: &SubprocessJob, binary: &Path, assets: &Path, prefix: &Path) -> Result {
-    let install = |from: &Path, to: &str| -> Result<PathBuf> {
+    let install = |from: &Path, to: &str| -> Result {
         let to = prefix.join(to);
         fs::create_dir_all(to.parent().unwrap_or(prefix))?;
         fs::copy(from, &to).map_err(|error| std::io::Error::other(format!("{}: {error}", from.display())))?;
-        Ok(to)
+        Ok(())
     };
-    job.run(setup::command("strip").arg(install(binary, "bin/streamcast-uring")?))?;
+    install(binary, "bin/streamcast-uring")?;
     for (from, to) in STATIC_FILES {
         install(Path::new(from), to)?;
     }
@@ -147,20 +129,4 @@ fn debian_package(job: &SubprocessJob, root: &Path, out: &Path) -> Result<PathBu
     let path = out.join(format!("{NAME}_{VERSION}_{architecture}.deb"));
     job.run(setup::command("dpkg-deb").args(["--root-owner-group", "--build"]).arg(root).arg(&path))?;
     Ok(path)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn overrides_only_the_release_opt_levels() {
-        let manifest = "[profile.release.package]\n\"*\".debug = false\n# a.opt-level\nh2.opt-level = \"s\"\n\
-                        \"reqwest@0.12\".opt-level = 0\n[profile.dev.package]\nmd-5.opt-level = 3\n";
-        let expected = [
-            "--config=profile.dist.package.h2.opt-level=3",
-            "--config=profile.dist.package.\"reqwest@0.12\".opt-level=3",
-        ];
-        assert_eq!(full_optimisation(manifest), expected);
-    }
 }

@@ -11,6 +11,7 @@ mod dist;
 mod job;
 mod pytest;
 mod report;
+mod scripts;
 mod setup;
 mod test;
 
@@ -22,14 +23,15 @@ const USAGE: &str = "\
 Usage: cargo xtask COMMAND
 
   test [--full] [NAME...]   Run the named suites, or lint and all default suites.
-                            --full selects the long versions.
+                            --full selects the long versions, and adds the slowest suites.
   test --list               List the suites.
-  lint                      Run rustfmt, clippy, rustdoc and the dependency checks.
-  docs [--check]            Regenerate docs/reference and build the API documentation.
+  lint                      Run rustfmt, clippy, rustdoc, the dependency checks, and the linters
+                            and type checkers for Python and JavaScript.
+  docs [--check]            Regenerate docs/reference and check the API documentation.
                             --check fails on an outdated page instead of rewriting it.
   cluster [--mode MODE]     Run three replicated nodes behind HAProxy on loopback until Ctrl-C.
                             MODE is etcd (default) or bucket.
-  dist [--profile NAME]     Build a tarball and a .deb in target/dist (default profile: dist).";
+  dist                      Build a tarball and a .deb in target/dist.";
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -56,8 +58,7 @@ fn run(args: &[&str]) -> Result<ExitCode> {
         ["docs"] => checks::docs(&SubprocessJob::interactive(), true)?,
         ["docs", "--check"] => checks::docs(&SubprocessJob::interactive(), false)?,
         ["cluster", options @ ..] => cluster::run(options)?,
-        ["dist"] => dist::run("dist")?,
-        ["dist", "--profile", profile] => dist::run(profile)?,
+        ["dist"] => dist::run()?,
         ["help" | "--help" | "-h"] => println!("{USAGE}"),
         _ => {
             eprintln!("{USAGE}");

@@ -9,9 +9,12 @@ use std::{env, fs};
 
 use crate::job::{Result, SubprocessJob, TaskError, log_path};
 use crate::report::{TestRunReport, read_log};
+use crate::test::SuiteGroup;
 use crate::{cargo, setup};
 
-/// Suites that run only when named. `norecursedirs` in tests/pytest.ini lists the same names.
+/// Suites that run only with `--full` or when named. `norecursedirs` in tests/pytest.ini lists the same names.
+const FULL_ONLY: [&str; 3] = ["fuzz", "perf", "scale"];
+/// Suites that run only when named. `norecursedirs` lists these too.
 const OPT_IN: [&str; 6] = ["blackout", "day", "dependent", "ktls", "soak", "systemd"];
 /// Number of pytest-xdist workers. The tests mostly wait, so this does not depend on the number of cores.
 const WORKERS: &str = "8";
@@ -22,14 +25,13 @@ const PYTEST_TIMEOUT_MINUTES: u64 = 90;
 const FUZZ_RUSTFLAGS: &str = "-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
     -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
     -Cllvm-args=-sanitizer-coverage-trace-compares -Cllvm-args=-sanitizer-coverage-stack-depth \
-    -Cllvm-args=-simplifycfg-branch-fold-threshold=0 -Zsanitizer=address --cfg fuzzing -Cdebug-assertions \
-    -Ccodegen-units=1";
+    -Cllvm-args=-simplifycfg-branch-fold-threshold=0 --cfg fuzzing -Cdebug-assertions -Ccodegen-units=1";
 
 /// A directory of pytest tests below `tests/`.
 pub(crate) struct PythonSuite {
     pub(crate) name: String,
     pub(crate) about: String,
-    pub(crate) opt_in: bool,
+    pub(crate) group: SuiteGroup,
 }
 
 /// All Python suites, sorted by name.
@@ -43,7 +45,12 @@ pub(crate) fn discover() -> Result<Vec<PythonSuite>> {
             let name = entry.file_name().to_string_lossy().into_owned();
             let docstring = fs::read_to_string(entry.path().join("__init__.py")).unwrap_or_default();
             let about = docstring.lines().next().unwrap_or_default().trim_matches('"').to_owned();
-            suites.push(PythonSuite { opt_in: OPT_IN.contains(&name.as_str()), name, about });
+            let group = match name.as_str() {
+                name if OPT_IN.contains(&name) => SuiteGroup::OptIn,
+                name if FULL_ONLY.contains(&name) => SuiteGroup::Full,
+                _ => SuiteGroup::Test,
+            };
+            suites.push(PythonSuite { name, about, group });
         }
     }
     suites.sort_by(|a, b| a.name.cmp(&b.name));
@@ -99,16 +106,16 @@ pub(crate) fn run(suites: &[PythonSuite], full: bool, report: &mut TestRunReport
     failed_runs.into_iter().try_for_each(|(name, elapsed, failure)| report.record(name, elapsed, failure))
 }
 
-/// The broker under test: `$STREAMCAST_BIN`, or else the release build.
+/// The broker under test: `$STREAMCAST_BIN`, or else the build of the `quick` profile.
 pub(crate) fn broker_binary() -> PathBuf {
-    let default = || cargo::target_dir().join("release/streamcast-uring");
+    let default = || cargo::target_dir().join("quick/streamcast-uring");
     env::var_os("STREAMCAST_BIN").map_or_else(default, |path| setup::repository().join(path))
 }
 
 /// Builds the broker unless `$STREAMCAST_BIN` names one, and creates the virtual environment.
 pub(crate) fn build_broker_and_venv(job: &SubprocessJob) -> Result {
     if env::var_os("STREAMCAST_BIN").is_none() {
-        job.run(&mut cargo::command("build --release --locked"))?;
+        job.run(&mut cargo::command("build --profile quick --locked"))?;
     }
     setup::ensure_venv(job)
 }
@@ -128,23 +135,25 @@ fn build(job: &SubprocessJob) -> Result {
 fn prepare(job: &SubprocessJob, suite: &str) -> Result {
     match suite {
         "blackout" => setup::ensure_program(job, "mkfs.xfs", "xfsprogs"),
-        "client" => job.run(&mut cargo::checked("build --examples --bin client-scenarios")?),
+        "client" => job.run(&mut cargo::checked("build --workspace --examples --bin client-scenarios")?),
         "cluster" => setup::ensure_program(job, "ip", "iproute2").and_then(|()| setup::ensure_server(job, "haproxy")),
         "console" => setup::ensure_chromium(job),
-        "day" => job.run(&mut cargo::command("build --release --locked --workspace --bin streamcast-perf")),
+        "day" => job.run(&mut cargo::command("build --profile quick --locked --workspace --bin streamcast-perf")),
         "fuzz" => {
-            let args = "build --release --locked --manifest-path fuzz/Cargo.toml --target-dir fuzz/target --target";
+            // libFuzzer is written in C++.
+            setup::ensure_program(job, "c++", "g++")?;
+            let args = "build --release --manifest-path fuzz/Cargo.toml --target-dir fuzz/target";
             let flags = format!("{FUZZ_RUSTFLAGS} {}", env::var("RUSTFLAGS").unwrap_or_default());
-            job.run(cargo::nightly(args)?.arg(cargo::host()?).env("RUSTFLAGS", flags))
+            job.run(&mut cargo::sanitized(args, &flags)?)
         }
-        "log_backends" => job.run(&mut cargo::checked("build --example log_node")?),
-        "perf" => job.run(&mut cargo::checked("build --bin streamcast-perf")?),
+        "log_backends" => job.run(&mut cargo::checked("build --workspace --example log_node")?),
+        "perf" => job.run(&mut cargo::checked("build --workspace --bin streamcast-perf")?),
         "proxies" => ["nginx", "haproxy"]
             .into_iter()
             .try_for_each(|server| setup::ensure_server(job, server))
             .and_then(|()| setup::ensure_chromium(job)),
         "relay" => setup::ensure_program(job, "ip", "iproute2"),
-        "iceberg" => job.run(&mut cargo::checked("build --example lake_table")?),
+        "iceberg" => job.run(&mut cargo::checked("build --workspace --example lake_table")?),
         _ => Ok(()),
     }
 }

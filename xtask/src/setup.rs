@@ -116,6 +116,45 @@ pub(crate) fn ensure_venv(job: &SubprocessJob) -> Result {
     Ok(fs::write(stamp, requirements)?)
 }
 
+/// The packages of `xtask/lint/package.json`, and the Node.js that runs them.
+pub(crate) struct NodeTools {
+    /// The value of PATH under which `node` is a supported version.
+    path: String,
+}
+
+impl NodeTools {
+    /// The directory that receives `node_modules`, relative to the repository root.
+    pub(crate) const HOME: &str = "tests/.cache/node-tools";
+
+    /// Installs the packages, unless the installed ones match the lock file.
+    pub(crate) fn ensure(job: &SubprocessJob) -> Result<Self> {
+        // Fetching Node.js from conda-forge needs the virtual environment.
+        ensure_venv(job)?;
+        let bin = output(command(venv().join("bin/python")).args(["-m", "support.node"]).env("PYTHONPATH", "tests"))?;
+        let path = format!("{bin}:{}", env::var("PATH").unwrap_or_default());
+
+        let home = Path::new(Self::HOME);
+        let lock = fs::read_to_string("xtask/lint/package-lock.json")?;
+        let stamp = home.join("node_modules/installed-lock.json");
+        if !fs::read_to_string(&stamp).is_ok_and(|installed| installed == lock) {
+            fs::create_dir_all(home)?;
+            fs::copy("xtask/lint/package.json", home.join("package.json"))?;
+            fs::write(home.join("package-lock.json"), &lock)?;
+            let args = ["ci", "--ignore-scripts", "--no-audit", "--no-fund"];
+            job.run(command("npm").args(args).current_dir(home).env("PATH", &path))?;
+            fs::write(stamp, lock)?;
+        }
+        Ok(Self { path })
+    }
+
+    /// A command that runs a program of the installed packages.
+    pub(crate) fn command(&self, program: &str) -> Command {
+        let mut command = command(Path::new(Self::HOME).join("node_modules/.bin").join(program));
+        command.env("PATH", &self.path);
+        command
+    }
+}
+
 /// Finds a supported Python interpreter, or fetches one from conda-forge.
 fn supported_python(job: &SubprocessJob, requirements: &str) -> Result<String> {
     ensure_program(job, "python3", "python3")?;

@@ -3,20 +3,56 @@
 use std::process::ExitCode;
 use std::time::Instant;
 
-use crate::checks::{CHECKS, CargoCheckGroup};
+use crate::checks::CHECKS;
 use crate::job::{Result, SubprocessJob, TaskError};
 use crate::report::TestRunReport;
 use crate::{pytest, setup};
 
+/// When a suite runs without being named on the command line.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum SuiteGroup {
+    /// The suite runs in both `cargo xtask lint` and `cargo xtask test`.
+    Lint,
+    /// The suite runs in `cargo xtask test`.
+    Test,
+    /// The suite runs in `cargo xtask test --full`.
+    Full,
+    /// The suite runs only when it is named.
+    OptIn,
+}
+
+/// The suites that a command line asks for.
+struct SuiteSelection<'a> {
+    names: &'a [&'a str],
+    full: bool,
+}
+
+impl SuiteSelection<'_> {
+    fn contains(&self, name: &str, group: SuiteGroup) -> bool {
+        if !self.names.is_empty() {
+            return self.names.contains(&name) || (group == SuiteGroup::Lint && self.names.contains(&"lint"));
+        }
+        match group {
+            SuiteGroup::Lint | SuiteGroup::Test => true,
+            SuiteGroup::Full => self.full,
+            SuiteGroup::OptIn => false,
+        }
+    }
+}
+
 /// Prints all suites with their descriptions.
 pub(crate) fn list() -> Result {
     let python = pytest::discover()?;
-    let checks = CHECKS.iter().map(|check| (check.name, check.about, check.group == CargoCheckGroup::OptIn));
-    let suites = checks.chain(python.iter().map(|suite| (suite.name.as_str(), suite.about.as_str(), suite.opt_in)));
-    let (opt_in, default): (Vec<_>, Vec<_>) = suites.partition(|&(_, _, opt_in)| opt_in);
-    for (heading, suites) in [("Default suites:", default), ("\nRun only when named:", opt_in)] {
+    let checks = CHECKS.iter().map(|check| (check.name, check.about, check.group));
+    let suites = checks.chain(python.iter().map(|suite| (suite.name.as_str(), suite.about.as_str(), suite.group)));
+    let sections: [(&str, &[SuiteGroup]); _] = [
+        ("Default suites:", &[SuiteGroup::Lint, SuiteGroup::Test]),
+        ("\nRun with --full, or when named:", &[SuiteGroup::Full]),
+        ("\nRun only when named:", &[SuiteGroup::OptIn]),
+    ];
+    for (heading, groups) in sections {
         println!("{heading}");
-        for (name, about, _) in suites {
+        for (name, about, _) in suites.clone().filter(|(_, _, group)| groups.contains(group)) {
             println!("  {name:<14} {about}");
         }
     }
@@ -30,20 +66,19 @@ pub(crate) fn run(names: &[&str], full: bool) -> Result<ExitCode> {
     if let Some(unknown) = names.iter().find(|&&name| name != "lint" && !exists(name)) {
         return Err(TaskError::Failed(format!("unknown suite `{unknown}`; see `cargo xtask test --list`")));
     }
-    let is_selected = |name: &str, opt_in: bool| if names.is_empty() { !opt_in } else { names.contains(&name) };
+    let selection = SuiteSelection { names, full };
 
     setup::raise_open_file_limit();
     let started = Instant::now();
     let mut report = TestRunReport::default();
     for check in CHECKS {
-        let in_lint = check.group == CargoCheckGroup::Lint && names.contains(&"lint");
-        if in_lint || is_selected(check.name, check.group == CargoCheckGroup::OptIn) {
+        if selection.contains(check.name, check.group) {
             let job = SubprocessJob::logged(check.name, check.timeout_minutes)?;
             let result = (check.run)(&job);
             report.record(check.name, job.elapsed(), result)?;
         }
     }
-    python.retain(|suite| is_selected(&suite.name, suite.opt_in));
+    python.retain(|suite| selection.contains(&suite.name, suite.group));
     if !python.is_empty() {
         pytest::run(&python, full, &mut report)?;
     }
@@ -52,4 +87,18 @@ pub(crate) fn run(names: &[&str], full: bool) -> Result<ExitCode> {
     println!("{} min {} s", seconds / 60, seconds % 60);
     println!("{}", report.total);
     Ok(if report.total.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_suites_need_the_flag_or_their_name() {
+        let is_selected = |names, full| SuiteSelection { names, full }.contains("fuzz", SuiteGroup::Full);
+        assert!(!is_selected(&[], false));
+        assert!(is_selected(&[], true));
+        assert!(is_selected(&["fuzz"], false));
+        assert!(!is_selected(&["lint"], true));
+    }
 }
