@@ -12,20 +12,17 @@ on:
 permissions:
   contents: read
 
-env:
-  # The workspace's rust-version: clippy warnings are errors only on this toolchain.
-  RUSTUP_TOOLCHAIN: "1.95"
-
 jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     steps:
       - uses: actions/checkout@v4
-      - name: Install toolchains
-        run: |
-          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component rustfmt,clippy
-          rustup toolchain install nightly --profile minimal
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
+      - name: Install the toolchain of rust-toolchain.toml
+        run: rustup toolchain install
       - name: Test (the long versions on the weekly run)
         env:
           CHROMIUM: /usr/bin/google-chrome
@@ -46,7 +43,7 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: rustup toolchain install
       - run: cargo xtask dist
       - uses: actions/upload-artifact@v4
         with:
