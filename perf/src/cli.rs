@@ -168,7 +168,6 @@ fn parse_listen_address(text: &str) -> Result<Ipv4Addr, &'static str> {
 /// Parses the command line, runs the command and returns the exit status.
 ///
 /// The status is 0 on success, 2 if a case reported a problem, and 1 if nothing was measured or the command failed.
-#[must_use]
 pub fn run_cli() -> ExitCode {
     let arguments = match CliArguments::try_parse() {
         Ok(arguments) => arguments,

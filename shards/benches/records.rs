@@ -62,7 +62,7 @@ fn complete_handshake(server: &Arc<ServerConfig>, client: &Arc<ClientConfig>) ->
 }
 
 fn configs() -> (Arc<ServerConfig>, Arc<ClientConfig>) {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = streamcast_sys::crypto_provider();
     provider.cipher_suites.retain(|suite| suite.suite() == CipherSuite::TLS13_AES_128_GCM_SHA256);
     let provider = Arc::new(provider);
     let cert = CertificateDer::from_pem_file(format!("{FILES}/cert.pem")).expect("a certificate");

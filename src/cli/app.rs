@@ -73,7 +73,6 @@ pub fn command() -> clap::Command {
 }
 
 /// Parses the process's arguments and runs the command. Invalid arguments exit with code 2.
-#[must_use]
 pub fn main() -> ExitCode {
     let app = CommandLine::from_arg_matches(&command().get_matches()).unwrap_or_else(|error| error.exit());
     crate::broker::ignore_sigxfsz();

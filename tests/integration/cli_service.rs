@@ -1,6 +1,6 @@
 //! The broker under a service manager: socket activation, `sd_notify` and the deployment scripts.
 
-#![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code")]
+#![expect(clippy::disallowed_methods, reason = "test code")]
 
 use std::fs::OpenOptions;
 use std::io::{Read, Write};

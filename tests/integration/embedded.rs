@@ -1,7 +1,5 @@
 //! Tests of the broker as a library.
 
-#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
-
 #[cfg(feature = "sql")]
 #[path = "../../examples/feed_handler.rs"]
 #[expect(dead_code, reason = "the test replaces the example's `main`")]

@@ -33,7 +33,7 @@ const CONFINED: &[(&[&str], &[&str])] = &[
     (&["hyper", "hyper-util", "http-body-util", "tokio-tungstenite"], &["api", "client", "table"]),
     (&["reqwest"], &["auth", "client", "table", "replication"]),
     (&["rustls", "tokio-rustls"], &["sys", "auth", "client", "table", "session", "api", "perf"]),
-    (&["datafusion", "datafusion-functions-json"], &["query"]),
+    (&["datafusion", "datafusion-functions-aggregate-common"], &["query"]),
     (&["tokio"], &["sys", "auth", "client", "table", "lake", "query", "replication", "seek", "api", "uring"]),
     (&["jsonwebtoken", "argon2"], &["auth"]),
     (&["simd-json"], &["proto"]),

@@ -7,7 +7,6 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use argon2::password_hash::rand_core::{OsRng, RngCore};
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -72,10 +71,10 @@ impl ApiKeyRecord {
     #[must_use]
     pub fn generate(name: &str, lifetime: Option<Duration>, grants: Option<GrantsConfig>) -> (Self, String) {
         let mut id = [0; ID_DIGITS / 2];
-        OsRng.fill_bytes(&mut id);
+        crate::random::fill_random(&mut id);
         let id = HEXLOWER.encode(&id);
         let mut secret = [0; SECRET_BYTES];
-        OsRng.fill_bytes(&mut secret);
+        crate::random::fill_random(&mut secret);
         let key = format!("{API_KEY_PREFIX}{id}_{}", BASE64URL_NOPAD.encode(&secret));
         let created = unix_seconds(SystemTime::now());
         let expires = lifetime.map(|lifetime| created.saturating_add(lifetime.as_secs()));

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
-use argon2::password_hash::rand_core::{OsRng, RngCore};
 use streamcast_sys::PanicMonitor;
 
 use super::action::{AuthAction, AuthResource};
@@ -419,7 +418,7 @@ impl Authenticator {
 impl AuthenticatorInner {
     fn new(sources: AuthPolicyPaths, policy: Option<Arc<CompiledAuthPolicy>>, local: Principal) -> Self {
         let mut salt = [0; 32];
-        OsRng.fill_bytes(&mut salt);
+        crate::random::fill_random(&mut salt);
         Self {
             sources,
             policy: RwLock::new(policy),

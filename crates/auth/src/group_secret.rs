@@ -1,6 +1,5 @@
 //! The secret that the nodes of a replicated broker share, and the keys derived from it.
 
-use argon2::password_hash::rand_core::{OsRng, RngCore};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 
@@ -41,7 +40,7 @@ impl GroupSecret {
     /// Encrypts and authenticates a ticket. The result begins with a random nonce.
     pub(crate) fn encrypt(&self, mut plaintext: Vec<u8>) -> Option<Vec<u8>> {
         let mut nonce = [0; NONCE_LEN];
-        OsRng.fill_bytes(&mut nonce);
+        crate::random::fill_random(&mut nonce);
         self.ticket_key
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut plaintext)
             .ok()?;

@@ -42,6 +42,7 @@ mod jwt;
 mod policy;
 mod principal;
 mod quota;
+mod random;
 mod request;
 mod tickets;
 mod verify;

@@ -5,7 +5,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use argon2::password_hash::rand_core::{OsRng, RngCore};
 use data_encoding::BASE64URL_NOPAD;
 use sha2::{Digest, Sha256};
 
@@ -63,7 +62,7 @@ impl TicketStore {
             return None;
         }
         let mut random = [0; 32];
-        OsRng.fill_bytes(&mut random);
+        crate::random::fill_random(&mut random);
         let ticket = BASE64URL_NOPAD.encode(&random);
         let hash = TicketHash::from(Sha256::digest(&ticket));
         issued.tickets.insert(hash, (principal.clone(), now + TICKET_LIFETIME));

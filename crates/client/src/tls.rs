@@ -124,6 +124,7 @@ impl TlsTrustStore {
 
 /// Builds a rustls configuration for HTTP/1.1 that trusts `roots`.
 pub(crate) fn client_config(roots: RootCertStore) -> Result<ClientConfig, TlsClientConfigError> {
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?

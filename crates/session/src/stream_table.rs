@@ -130,7 +130,7 @@ impl ServedStream {
     pub(super) fn record_waiter(&self, since: Instant) {
         let since_us = self.clock_us(since);
         let older = |oldest_us| (oldest_us == 0 || since_us < oldest_us).then_some(since_us);
-        _ = self.waiting_shards.oldest_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, older);
+        _ = self.waiting_shards.oldest_us.try_update(Ordering::Relaxed, Ordering::Relaxed, older);
     }
 
     /// Records that the publish frame which has been waiting for writer queue capacity since `since` has stopped
@@ -449,7 +449,7 @@ impl ServedStreamsSnapshot {
         let max_bytes =
             if queued_rows.load(Ordering::Acquire) > 0 { all - all / IDLE_STREAM_RESERVE_DIVISOR } else { all };
         fits((self.limits.queued_bytes)(), bytes as u64, max_bytes)
-            && queued_rows.fetch_update(Ordering::AcqRel, Ordering::Acquire, take).is_ok()
+            && queued_rows.try_update(Ordering::AcqRel, Ordering::Acquire, take).is_ok()
     }
 }
 

@@ -59,5 +59,5 @@ pub use telemetry::{
     should_log_blocker,
 };
 pub use throttling::{ThrottlePriority, enable_throttle, throttle, with_priority};
-pub use tls_roots::{install_crypto_provider, system_root_certificates, tls_client_config};
+pub use tls_roots::{crypto_provider, install_crypto_provider, system_root_certificates, tls_client_config};
 pub use writeback::{IncrementalWriteback, IncrementalWritebackWriter, copy_with_writeback};

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, RootCertStore};
 
@@ -17,10 +18,17 @@ pub fn system_root_certificates() -> Vec<CertificateDer<'static>> {
     found
 }
 
+/// Returns the cryptography of all TLS connections.
+#[must_use]
+#[expect(deprecated, reason = "ring has no post-quantum key exchange; see docs/internals/dependencies.md")]
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// Installs `ring` as the process-wide rustls provider. Libraries that build their own TLS clients panic without one.
 pub fn install_crypto_provider() {
     // Ignore the error, which only means that a rustls crypto provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = crypto_provider().install_default();
 }
 
 /// Builds a TLS client configuration that trusts the system roots and the certificates in `ca`.
@@ -33,7 +41,7 @@ pub fn tls_client_config(ca: Option<&Path>) -> Result<ClientConfig, TlsConfigErr
     if let Some(path) = ca {
         add_trust_anchors(&mut roots, &load_certificates(path)?).map_err(|problem| problem.at(path))?;
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     Ok(ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| TlsConfigError::Client(Box::new(error)))?

@@ -62,13 +62,11 @@ pub(crate) fn push_frame(out: &mut Vec<u8>, opcode: u8, keys: &mut MaskKeyGenera
 pub(crate) fn apply(bytes: &mut [u8], key: [u8; 4]) {
     let [a, b, c, d] = key;
     let wide = u64::from_ne_bytes([a, b, c, d, a, b, c, d]);
-    let mut chunks = bytes.chunks_exact_mut(8);
-    for chunk in &mut chunks {
-        let mut word = [0; 8];
-        word.copy_from_slice(chunk);
-        chunk.copy_from_slice(&(u64::from_ne_bytes(word) ^ wide).to_ne_bytes());
+    let (words, rest) = bytes.as_chunks_mut();
+    for word in words {
+        *word = (u64::from_ne_bytes(*word) ^ wide).to_ne_bytes();
     }
-    for (at, byte) in chunks.into_remainder().iter_mut().enumerate() {
+    for (at, byte) in rest.iter_mut().enumerate() {
         *byte ^= key[at % 4];
     }
 }

@@ -67,6 +67,7 @@ pub(crate) fn client_from_pem(certificate: &Path, pem: &[u8]) -> Result<Arc<Clie
     let mut roots = RootCertStore::empty();
     let found = CertificateDer::from_pem_slice(pem).map_err(|error| wrong(&error))?;
     roots.add(found).map_err(|error| wrong(&error))?;
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
     let mut provider = rustls::crypto::ring::default_provider();
     provider.cipher_suites.retain(|suite| suite.suite() == CipherSuite::TLS13_AES_128_GCM_SHA256);
     let builder = ClientConfig::builder_with_provider(Arc::new(provider));
@@ -264,6 +265,7 @@ pub(crate) mod tests {
         let config = client(Path::new(&format!("{FILES}/cert.pem"))).unwrap();
         let cert = CertificateDer::from_pem_file(format!("{FILES}/cert.pem")).unwrap();
         let key = PrivateKeyDer::from_pem_file(format!("{FILES}/key.pem")).unwrap();
+        #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         let server = builder.with_no_client_auth().with_single_cert(vec![cert], key).unwrap();

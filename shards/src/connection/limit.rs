@@ -78,7 +78,7 @@ impl ConnectionLimit {
     #[must_use]
     pub fn try_activate(self: &Arc<Self>, is_control: bool) -> Option<ActiveConnection> {
         let max = self.beyond_max(if is_control { CONTROL_ACTIVE_UNITS } else { 0 });
-        self.active.fetch_update(Relaxed, Relaxed, |active| (active < max).then_some(active + 1)).ok()?;
+        self.active.try_update(Relaxed, Relaxed, |active| (active < max).then_some(active + 1)).ok()?;
         Some(ActiveConnection(Arc::clone(self)))
     }
 

@@ -173,7 +173,7 @@ impl ReplicationState {
     /// Asks the broker to release the log to `successor`, unless that is this node. Returns the status before, or `None`
     /// if this node does not lead.
     pub(crate) fn request_handover(&self, successor: Option<String>) -> Option<ReplicationStatus> {
-        let status = Some(self.status()).filter(|_| self.telemetry.replication.is_leader.load(Relaxed))?;
+        let status = self.telemetry.replication.is_leader.load(Relaxed).then_some(self.status())?;
         if successor.as_ref() != Some(&status.node) {
             tracing::info!(to = successor, "handing over the leadership");
             let mut progress = self.lock();

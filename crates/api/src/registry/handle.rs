@@ -501,7 +501,7 @@ pub(super) struct InFlightRequestGuard<'a>(&'a AtomicUsize);
 
 impl<'a> InFlightRequestGuard<'a> {
     pub(super) fn new(in_flight: &'a AtomicUsize, limit: usize) -> Option<Self> {
-        let entered = in_flight.fetch_update(SeqCst, SeqCst, |in_flight| (in_flight < limit).then_some(in_flight + 1));
+        let entered = in_flight.try_update(SeqCst, SeqCst, |in_flight| (in_flight < limit).then_some(in_flight + 1));
         entered.ok().map(|_| Self(in_flight))
     }
 }

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use argon2::password_hash::SaltString;
 use argon2::{Algorithm, Argon2, Params, PasswordHasher, Version};
 use data_encoding::BASE64;
 
@@ -19,7 +18,7 @@ struct AuthFixture {
 
 fn hash(password: &str) -> String {
     let cheap = Argon2::new(Algorithm::Argon2id, Version::V0x13, Params::new(8, 1, 1, None).unwrap());
-    cheap.hash_password(password.as_bytes(), &SaltString::encode_b64(b"some salt").unwrap()).unwrap().to_string()
+    cheap.hash_password_with_salt(password.as_bytes(), b"some salt").unwrap().to_string()
 }
 
 fn policy(more: &str) -> String {

@@ -5,8 +5,7 @@ use std::io::Read;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use argon2::password_hash::{self, Salt};
-use argon2::{Argon2, MIN_SALT_LEN, PasswordHash, Version};
+use argon2::{Argon2, PasswordHash, Version, password_hash};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use streamcast_proto::is_loopback_authority;
@@ -384,8 +383,7 @@ fn check_hash(text: &str) -> Result<(), &'static str> {
     /// Highest memory cost recommended by RFC 9106, in KiB. Any client can trigger the allocation, and an allocation
     /// failure aborts the process.
     const MAX_MEMORY_KIB: u32 = 2 << 20;
-    let is_salt = |salt: Salt<'_>| salt.decode_b64(&mut [0; Salt::MAX_LENGTH]).is_ok_and(|it| it.len() >= MIN_SALT_LEN);
-    let complete = PasswordHash::new(text).ok().filter(|hash| hash.hash.is_some() && hash.salt.is_some_and(is_salt));
+    let complete = PasswordHash::new(text).ok().filter(|hash| hash.hash.is_some() && hash.salt.is_some());
     let argon = complete.and_then(|hash| hasher_for(&hash).ok()).ok_or("is not an argon2 hash")?;
     if argon.params().m_cost() > MAX_MEMORY_KIB {
         Err("hash needs more than 2 GiB of memory to verify")
@@ -395,11 +393,11 @@ fn check_hash(text: &str) -> Result<(), &'static str> {
 }
 
 /// Returns an Argon2 hasher with the algorithm, version and parameters of `hash`.
-pub(crate) fn hasher_for(hash: &PasswordHash<'_>) -> Result<Argon2<'static>, password_hash::Error> {
+pub(crate) fn hasher_for(hash: &PasswordHash) -> Result<Argon2<'static>, password_hash::Error> {
     // Treat an Argon2 hash string without a `v=` field as version 16, as the reference implementation does. The argon2
     // crate would assume version 19 and reject the correct password.
     let version = hash.version.map_or(Ok(Version::V0x10), Version::try_from)?;
-    Ok(Argon2::new(hash.algorithm.try_into()?, version, hash.try_into()?))
+    Ok(Argon2::new(hash.algorithm.as_str().try_into()?, version, hash.try_into()?))
 }
 
 #[cfg(test)]

@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use argon2::password_hash::rand_core::OsRng;
-use argon2::password_hash::{self, Output, Salt, SaltString};
+use argon2::password_hash::phc::Output;
 use argon2::{Argon2, Block, PasswordHash, PasswordHasher};
 
 use super::file::{AuthLimitsConfig, GrantError, IpRange, PolicyFile, StringOrList, hasher_for};
@@ -362,24 +361,22 @@ fn index_keys(
 fn password_matches(hash: &str, password: &str) -> bool {
     let Ok(hash) = PasswordHash::new(hash) else { return false };
     // The `password_hash` crate compares hashes (`Output`) in constant time, so timing reveals nothing.
-    hash.hash.is_some_and(|expected| hash_with_parameters_of(&hash, password) == Ok(expected))
+    hash.hash.is_some_and(|expected| hash_with_parameters_of(&hash, password) == Some(expected))
 }
 
 /// Hashes `password` with the salt and parameters of `other`. Supplies its own working memory, because with the argon2
 /// crate's allocation the allocator retains about twenty times as much.
-fn hash_with_parameters_of(other: &PasswordHash<'_>, password: &str) -> Result<Output, password_hash::Error> {
+fn hash_with_parameters_of(other: &PasswordHash, password: &str) -> Option<Output> {
     /// Capacity of the Argon2 working memory, in blocks. It exceeds 32 MiB so that glibc uses `mmap` and returns the
     /// memory to the OS on free. Untouched pages use no memory.
     const MAPPED_BLOCKS: usize = (33 << 20) / Block::SIZE;
-    let (salt, expected) = other.salt.zip(other.hash).ok_or(password_hash::Error::Password)?;
-    let mut decoded = [0; Salt::MAX_LENGTH];
-    let salt = salt.decode_b64(&mut decoded)?;
-    let argon = hasher_for(other)?;
+    let (salt, expected) = other.salt.zip(other.hash)?;
+    let argon = hasher_for(other).ok()?;
     let mut memory = Vec::with_capacity(MAPPED_BLOCKS);
     memory.resize(argon.params().block_count(), Block::new());
-    Output::init_with(expected.len(), |out| {
-        Ok(argon.hash_password_into_with_memory(password.as_bytes(), salt, out, memory)?)
-    })
+    let mut output = vec![0; expected.len()];
+    argon.hash_password_into_with_memory(password.as_bytes(), &salt, &mut output, memory).ok()?;
+    Output::new(&output).ok()
 }
 
 /// Hashes a password with Argon2id and a random salt, in the PHC format that the policy file uses.
@@ -387,9 +384,8 @@ fn hash_with_parameters_of(other: &PasswordHash<'_>, password: &str) -> Result<O
 /// # Errors
 /// [`PasswordError::Hash`] if Argon2 rejects the input, which happens only for passwords of 4 GiB or more.
 pub fn hash_password(password: &str) -> Result<String, PasswordError> {
-    let salt = SaltString::generate(&mut OsRng);
     Argon2::default()
-        .hash_password(password.as_bytes(), &salt)
+        .hash_password(password.as_bytes())
         .map(|hash| hash.to_string())
         .map_err(|error| PasswordError::Hash(error.to_string()))
 }

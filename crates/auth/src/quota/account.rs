@@ -126,7 +126,7 @@ impl QuotaAccount {
     #[must_use]
     pub fn try_acquire(&self, quota: Quota) -> Option<QuotaPermit> {
         let limit = self.limit(quota).unwrap_or(u64::MAX);
-        self.usage.used(quota).fetch_update(Relaxed, Relaxed, |used| (used < limit).then_some(used + 1)).ok()?;
+        self.usage.used(quota).try_update(Relaxed, Relaxed, |used| (used < limit).then_some(used + 1)).ok()?;
         Some(QuotaPermit { usage: Arc::clone(&self.usage), resource: HeldResource::Unit(quota) })
     }
 
@@ -164,7 +164,7 @@ impl QuotaAccount {
         let cost_ns = u64::try_from(quota.period().as_nanos() * u128::from(amount) / u128::from(limit));
         let now_ns = self.usage.age_ns(now);
         let add = |arrival_ns: u64| Some(arrival_ns.max(now_ns).saturating_add(cost_ns.unwrap_or(u64::MAX)));
-        let _never_fails = self.usage.used(quota).fetch_update(Relaxed, Relaxed, add);
+        let _never_fails = self.usage.used(quota).try_update(Relaxed, Relaxed, add);
     }
 
     /// Checks that the client is within the limits of `rates`.

@@ -121,7 +121,6 @@ impl Snapshot {
     /// Returns the rows in offset order, as a subscription delivers them: each has the columns of its own log.
     ///
     /// A row that is not a `T` yields [`HistoryError::Decode`]. Any other error is the last item.
-    #[must_use]
     pub fn rows<T: DeserializeOwned + Send + 'static>(&self) -> BoxStream<'static, Result<Row<T>, HistoryError>> {
         let filter = self.filter.clone();
         let decode = move |page: RowPage| {

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
 use std::path::Path;
 
+use data_encoding::HEXLOWER;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -66,7 +67,7 @@ impl ManifestFile {
         loop {
             let read = file.read(&mut buffer)?;
             if read == 0 {
-                return Ok(Self { name: name.to_owned(), bytes, sha256: format!("{:x}", hasher.finalize()) });
+                return Ok(Self { name: name.to_owned(), bytes, sha256: HEXLOWER.encode(&hasher.finalize()) });
             }
             hasher.update(&buffer[..read]);
             bytes += read as u64;
@@ -128,7 +129,7 @@ impl BackupManifest {
     }
 
     fn checksum(&self) -> String {
-        format!("{:x}", Sha256::digest(to_json(self)))
+        HEXLOWER.encode(&Sha256::digest(to_json(self)))
     }
 
     pub(super) fn summary(&self, backup: &Path) -> BackupSummary {

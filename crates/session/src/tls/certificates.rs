@@ -165,7 +165,7 @@ impl ReloadableTlsConfig {
 }
 
 fn config(files: &TlsFiles, allow_ktls: bool) -> Result<LoadedTlsConfig, TlsConfigError> {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = streamcast_sys::crypto_provider();
     // Prefer AES-128-GCM: all offered suites are secure enough, and it is the fastest.
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     let provider = Arc::new(provider);
@@ -396,7 +396,7 @@ mod tests {
     #[test]
     fn validity_period_is_checked() {
         let (leaf, provider) =
-            (CertificateDer::from_pem_slice(CERT.as_bytes()).unwrap(), rustls::crypto::ring::default_provider());
+            (CertificateDer::from_pem_slice(CERT.as_bytes()).unwrap(), streamcast_sys::crypto_provider());
         let in_year = |year: u64| UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 31_557_600));
         let found = [2000, 2100, 2200].map(|year| validity_problem(&leaf, in_year(year), &provider));
         assert_eq!(found, [Some("is not valid yet"), None, Some("has expired")]);

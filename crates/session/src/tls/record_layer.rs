@@ -142,7 +142,7 @@ impl TlsRecordLayer for RustlsRecordLayer {
 mod tests {
     use std::sync::Arc;
 
-    use rustls::crypto::{CipherSuiteCommon, CryptoProvider, ring};
+    use rustls::crypto::{CipherSuiteCommon, CryptoProvider};
     use rustls::pki_types::pem::PemObject;
     use rustls::pki_types::{CertificateDer, PrivateKeyDer};
     use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, Tls12CipherSuite};
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     fn connected() -> (ClientConnection, RustlsRecordLayer) {
-        connected_with(ring::default_provider())
+        connected_with(streamcast_sys::crypto_provider())
     }
 
     fn connected_with(provider: CryptoProvider) -> (ClientConnection, RustlsRecordLayer) {
@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn tls12_keys_are_exhausted_with_margin_for_close() {
-        let mut provider = ring::default_provider();
+        let mut provider = streamcast_sys::crypto_provider();
         let short_lived = provider.cipher_suites.iter().filter_map(|suite| {
             let SupportedCipherSuite::Tls12(suite) = *suite else { return None };
             let common = CipherSuiteCommon { confidentiality_limit: 160, ..suite.common };

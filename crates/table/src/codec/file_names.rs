@@ -62,8 +62,7 @@ impl TableLayout {
         let mut old = footer.into_builder();
         Ok(ParquetMetaDataBuilder::new(file)
             .set_row_groups(old.take_row_groups())
-            .set_column_index(old.take_column_index())
-            .set_offset_index(old.take_offset_index())
+            .set_page_index(old.take_page_index())
             .build())
     }
 

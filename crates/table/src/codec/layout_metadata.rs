@@ -1,9 +1,10 @@
 //! Converts a [`TableLayout`] to and from its stored forms: the Iceberg schema, the Arrow schema in a table property,
 //! and the JSON Schema in the stream metadata (docs/internals/storage-format.md, "Iceberg tables").
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
-use arrow::datatypes::{DataType, Field, Schema as ArrowSchema, TimeUnit};
+use arrow::datatypes::{DataType, Field, Fields, Schema as ArrowSchema, TimeUnit};
 use arrow::ipc::writer::{DictionaryTracker, IpcDataGenerator, IpcWriteOptions, write_message};
 use arrow::ipc::{MetadataVersion, convert, root_as_message_with_opts};
 use flatbuffers::VerifierOptions;
@@ -40,7 +41,7 @@ impl TableLayout {
     pub fn arrow_schema_hex(&self) -> Result<String, ParquetCodecError> {
         let layout_error = |error: arrow::error::ArrowError| ParquetCodecError::InvalidLayout(error.to_string());
         let flag = self.schema().is_any_object().then(|| (ANY_OBJECT_KEY.to_owned(), "true".to_owned()));
-        let schema = ArrowSchema::new_with_metadata(self.application_fields(), flag.into_iter().collect());
+        let schema = ArrowSchema::new_with_metadata(self.application_fields(), HashMap::from_iter(flag));
         let options = IpcWriteOptions::try_new(8, false, MetadataVersion::V5).map_err(layout_error)?;
         let mut tracker = DictionaryTracker::new(true);
         let message =
@@ -71,8 +72,7 @@ impl TableLayout {
     /// # Errors
     /// [`ParquetCodecError::InvalidStoredSchema`] if a column type is unsupported or the offset column is missing.
     pub fn from_iceberg_schema(schema: &iceberg::spec::Schema) -> Result<Self, ParquetCodecError> {
-        let arrow =
-            iceberg::arrow::schema_to_arrow_schema(schema).map_err(|error| invalid_stored_schema(error.to_string()))?;
+        let arrow = ArrowSchema::new(arrow_fields(schema.as_struct())?);
         if arrow.index_of(OFFSET_COLUMN).is_err() {
             return Err(invalid_stored_schema(format!("the table has no column {OFFSET_COLUMN:?}")));
         }
@@ -110,7 +110,8 @@ pub(crate) fn parse_schema_message(bytes: &[u8]) -> Result<ArrowSchema, String> 
     }
     let options = VerifierOptions { max_depth: 128, ..verifier_options(message) };
     let message = root_as_message_with_opts(&options, message).map_err(|error| error.to_string())?;
-    Ok(convert::fb_to_schema(message.header_as_schema().ok_or("the IPC message is not a schema")?))
+    let schema = message.header_as_schema().ok_or("the IPC message is not a schema")?;
+    convert::try_fb_to_schema(schema).map_err(|error| error.to_string())
 }
 
 /// Flatbuffer verifier limits proportional to the input size. Flatbuffer tables can be referenced repeatedly, so the
@@ -166,6 +167,42 @@ fn iceberg_type(field: &Field) -> Result<Type, ParquetCodecError> {
         },
         _ => return Err(unknown()),
     })
+}
+
+fn arrow_fields(fields: &StructType) -> Result<Fields, ParquetCodecError> {
+    fields.fields().iter().map(|field| arrow_field(field)).collect()
+}
+
+/// Converts a field of a type that streams support. iceberg's own conversion yields the types of its release of Arrow.
+fn arrow_field(field: &NestedField) -> Result<Field, ParquetCodecError> {
+    let unsupported =
+        || invalid_stored_schema(format!("column {:?} has unsupported type {}", field.name, field.field_type));
+    let data_type = match &*field.field_type {
+        Type::Primitive(PrimitiveType::Boolean) => DataType::Boolean,
+        Type::Primitive(PrimitiveType::Int) => DataType::Int32,
+        Type::Primitive(PrimitiveType::Long) => DataType::Int64,
+        Type::Primitive(PrimitiveType::Float) => DataType::Float32,
+        Type::Primitive(PrimitiveType::Double) => DataType::Float64,
+        Type::Primitive(PrimitiveType::String) => DataType::Utf8,
+        Type::Primitive(PrimitiveType::Timestamptz) => DataType::Timestamp(TimeUnit::Microsecond, Some("UTC".into())),
+        Type::Primitive(PrimitiveType::Decimal { precision, scale }) => DataType::Decimal128(
+            u8::try_from(*precision).map_err(|_| unsupported())?,
+            i8::try_from(*scale).map_err(|_| unsupported())?,
+        ),
+        Type::Primitive(PrimitiveType::Binary) => DataType::Binary,
+        Type::Primitive(PrimitiveType::Uuid) => DataType::FixedSizeBinary(16),
+        Type::Primitive(PrimitiveType::Fixed(width)) => {
+            i32::try_from(*width).map_or(DataType::Binary, DataType::FixedSizeBinary)
+        }
+        Type::Struct(fields) => DataType::Struct(arrow_fields(fields)?),
+        Type::List(list) => DataType::List(Arc::new(arrow_field(&list.element_field)?)),
+        Type::Map(map) => {
+            let parts = vec![arrow_field(&map.key_field)?, arrow_field(&map.value_field)?];
+            DataType::Map(Arc::new(Field::new_struct("entries", parts, false)), false)
+        }
+        Type::Primitive(_) | Type::Variant(_) => return Err(unsupported()),
+    };
+    Ok(Field::new(&field.name, data_type, !field.required))
 }
 
 /// Returns the JSON Schema of an object with these fields.

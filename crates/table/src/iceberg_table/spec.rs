@@ -126,7 +126,7 @@ pub(crate) fn name_mapping(schema: &Schema) -> Value {
 
 fn field_mapping(name: &str, field: &NestedField) -> Value {
     let children: Vec<Value> = match &*field.field_type {
-        Type::Primitive(_) => Vec::new(),
+        Type::Primitive(_) | Type::Variant(_) => Vec::new(),
         Type::Struct(inner) => inner.fields().iter().map(|field| field_mapping(&field.name, field)).collect(),
         Type::List(list) => vec![field_mapping("element", &list.element_field)],
         Type::Map(map) => vec![field_mapping("key", &map.key_field), field_mapping("value", &map.value_field)],

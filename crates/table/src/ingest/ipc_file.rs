@@ -10,7 +10,7 @@ use arrow::array::RecordBatch;
 use arrow::buffer::{Buffer, MutableBuffer};
 use arrow::datatypes::SchemaRef;
 use arrow::error::ArrowError;
-use arrow::ipc::convert::fb_to_schema;
+use arrow::ipc::convert::try_fb_to_schema;
 use arrow::ipc::reader::FileDecoder;
 use arrow::ipc::{Block, MetadataVersion, root_as_footer_with_opts};
 
@@ -32,7 +32,7 @@ pub(super) fn read_batches(
     if !schema.endianness().equals_to_target_endianness() {
         return Err(invalid("the file's byte order differs from this machine's"));
     }
-    let schema = Arc::new(fb_to_schema(schema));
+    let schema = Arc::new(try_fb_to_schema(schema)?);
     // Passing `V1` stops Arrow from rejecting IPC messages whose metadata version differs from the footer's. Each
     // message is still decoded according to its own version.
     let mut decoder = FileDecoder::new(Arc::clone(&schema), MetadataVersion::V1);

@@ -3,8 +3,6 @@
 //! Usage: `client-scenarios URL SCENARIO`. tests/client/test_rust_client.py provides the streams. When a scenario prints
 //! `kill`, `stop` or `start`, the test does that to the server and answers with a line.
 
-#![expect(clippy::print_stdout, reason = "the test reads the output")]
-
 mod catch_up;
 mod reads;
 mod store;

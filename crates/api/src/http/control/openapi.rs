@@ -334,7 +334,7 @@ impl IntoResponses for Http200Or202ResponseDocs {
             ("202", "The operation is stored and runs in the background"),
         ];
         let describe = |(status, description): (&str, &str)| {
-            let header = || HeaderBuilder::new().schema(Object::with_type(Type::String)).build();
+            let header = || HeaderBuilder::new().schema(Some(Object::with_type(Type::String))).build();
             let response = ResponseBuilder::new()
                 .description(description)
                 .content("application/json", json_content("Receipt"))

@@ -55,7 +55,7 @@ pub(crate) fn signed(algorithm: Algorithm, kid: Option<&str>, claims: &Value) ->
     let key = match algorithm {
         Algorithm::ES256 => EncodingKey::from_ec_pem(EC),
         Algorithm::EdDSA => EncodingKey::from_ed_pem(ED),
-        Algorithm::HS256 => Ok(EncodingKey::from_secret(b"symmetric symmetric symmetric!!")),
+        Algorithm::HS256 => EncodingKey::from_secret(b"symmetric symmetric symmetric!!"),
         _ => EncodingKey::from_rsa_pem(RSA),
     };
     let header = Header { kid: kid.map(str::to_owned), ..Header::new(algorithm) };
@@ -195,7 +195,7 @@ fn invalid_tokens_are_rejected() {
     let confused = encode(
         &Header { kid: Some("rsa".to_owned()), ..Header::new(Algorithm::HS256) },
         &claims(),
-        &EncodingKey::from_secret(KEYS.as_bytes()),
+        &EncodingKey::from_secret(KEYS.as_bytes()).unwrap(),
     );
     assert!(verify(&issuers, &confused.unwrap(), Instant::now()).is_err());
 }

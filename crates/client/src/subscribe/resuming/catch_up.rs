@@ -116,7 +116,7 @@ impl CatchUp {
         };
         let tables = PublishedTables::open(&self.store, &uri, greeting.stream_id.as_deref()).await?;
         let from = match start {
-            RoundStart::Earliest => Some(tables.offsets.start).filter(|_| !tables.offsets.is_empty()),
+            RoundStart::Earliest => (!tables.offsets.is_empty()).then_some(tables.offsets.start),
             RoundStart::Since(ts_us) => tables.first_offset_since(ts_us).await?,
             RoundStart::Refused { from, earliest } => {
                 let earliest = earliest.or(greeting.end_offset).unwrap_or(from);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use streamcast_journal::{Command, CommandOutcome, JournalAccess as _, RowErasureOutcome};
+use streamcast_journal::{Command, CommandOutcome, RowErasureOutcome};
 use streamcast_sys::now_us;
 use streamcast_table::{ParquetRowReader, ParquetSource, TableLayout};
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
-use futures_util::future::{BoxFuture, FutureExt as _, pending, ready};
+use futures_util::future::{BoxFuture, pending, ready};
 use streamcast_table::{OwnerFencingToken, StoreError, write_manifest_parquet};
 
 use super::*;

@@ -33,7 +33,7 @@ struct TlsConnectionPair {
 
 /// Returns a loopback TLS connection that has exchanged data in both directions.
 fn connected(suite: CipherSuite) -> TlsConnectionPair {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = streamcast_sys::crypto_provider();
     provider.cipher_suites.retain(|supported| supported.suite() == suite);
     let provider = Arc::new(provider);
     let version =

@@ -75,8 +75,8 @@ fn merged_and_purged_files_are_sorted_across_row_groups() {
         (bounds.min_bytes_opt()..=bounds.max_bytes_opt()).contains(&Some(b"S200"))
     });
     assert!((1..90_000 / 4).contains(&admitted.map(|group| group.num_rows()).sum::<i64>()));
-    assert!(footer.column_index().expect("a column index")[0][3].num_pages() > 1);
-    assert!(footer.offset_index().expect("an offset index")[0][3].page_locations().len() > 1);
+    assert!(footer.page_index_for_row_group(0).column_index(3).expect("a column index").num_pages() > 1);
+    assert!(footer.page_index_for_row_group(0).offset_index(3).expect("an offset index").page_locations().len() > 1);
     assert_eq!(read_offset_ranges(source(file), &layout, true).expect("read"), [(1, 90_001)]);
 
     let mut is_erased = |offset| Ok::<_, String>(offset % 7 == 0);

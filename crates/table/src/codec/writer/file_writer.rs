@@ -181,7 +181,10 @@ impl ColumnSubsetEncoder {
         let fields = indices.iter().map(|index| root.get_fields()[*index].clone()).collect();
         let root = Type::group_type_builder(root.name()).with_fields(fields).build()?;
         let narrow = SerializedFileWriter::new(std::io::sink(), Arc::new(root), writer.properties().clone())?;
-        Ok(Self { factory: ArrowRowGroupWriterFactory::new(&narrow, Arc::new(schema.project(&indices)?)), indices })
+        Ok(Self {
+            factory: ArrowRowGroupWriterFactory::try_new(&narrow, Arc::new(schema.project(&indices)?))?,
+            indices,
+        })
     }
 }
 
