@@ -102,6 +102,7 @@ pub use websocket::frame::{
     OPCODE_BINARY, OPCODE_CLOSE, OPCODE_PING, OPCODE_PONG, OPCODE_TEXT, frame_header_bytes, frame_opcode,
     frame_payload, iter_frames, push_close_frame, push_frame, push_frame_header, split_first_frame,
 };
+pub use wire::MAX_SQL_BYTES;
 pub use wire::batch::RowBatch;
 pub use wire::close::decode::{DecodedCloseReason, NotReplayableReason, ReceivedCloseFrame};
 pub use wire::close::{MAX_CLOSE_REASON_BYTES, WebSocketCloseReason};

@@ -222,11 +222,7 @@ impl QueryEngine {
         let work = async move {
             let mut query = pin!(run_query(&resources, &*source, &request, (&token, &heap), &sender));
             let query = AssertUnwindSafe(poll_fn(|context| heap.charge(|| query.as_mut().poll(context))));
-            let outcome = query.catch_unwind().await.unwrap_or_else(|panic| {
-                let text = panic.downcast_ref::<String>().map(String::as_str);
-                let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("panic");
-                Err(QueryError::Internal(text.lines().next().unwrap_or_default().to_owned()))
-            });
+            let outcome = query.catch_unwind().await.unwrap_or_else(|panic| Err(QueryError::from_panic(&*panic)));
             // Stop the tasks of other partitions, which a `LIMIT` or an error may have left running.
             token.cancel();
             let _ = sender.send(outcome.map(|()| None)).await;

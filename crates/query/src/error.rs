@@ -1,10 +1,13 @@
 //! Errors of queries.
 
+use std::any::Any;
 use std::error::Error;
 use std::time::Duration;
 
 use arrow::error::ArrowError;
 use datafusion::error::DataFusionError;
+
+use crate::message::plain_message;
 
 /// A query failed. No message of the engine names a path, or a stream that the query did not name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
@@ -42,7 +45,7 @@ pub enum QueryError {
         /// The underlying error.
         reason: String,
     },
-    /// The engine panicked or could not start.
+    /// The engine could not start, or its source is closed.
     #[error("query engine failed: {0}")]
     #[diagnostic(code(query_internal), help("rewrite the query, and report this error"))]
     Internal(String),
@@ -64,22 +67,22 @@ impl QueryError {
             return own.clone();
         }
         match error.find_root() {
-            DataFusionError::ResourcesExhausted(reason) => Self::ResourceLimit(one_line(reason)),
+            DataFusionError::ResourcesExhausted(reason) => Self::ResourceLimit(plain_message(reason)),
             // Only spilling does I/O outside the scan. The error's text has the path of the spill file.
             DataFusionError::IoError(error) => Self::ResourceLimit(format!("cannot spill: {}", error.kind())),
-            DataFusionError::NotImplemented(what) => Self::Invalid(format!("not supported: {}", one_line(what))),
-            DataFusionError::Internal(reason) => Self::Invalid(one_line(reason)),
-            other => Self::Invalid(one_line(&other.message())),
+            DataFusionError::NotImplemented(what) => Self::Invalid(format!("not supported: {}", plain_message(what))),
+            DataFusionError::Internal(reason) => Self::Invalid(plain_message(reason)),
+            other => Self::Invalid(plain_message(&other.message())),
         }
+    }
+
+    /// DataFusion and Arrow panic on some values, such as a date that overflows.
+    pub(crate) fn from_panic(panic: &(dyn Any + Send)) -> Self {
+        let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
+        Self::Invalid(format!("cannot evaluate the query: {}", plain_message(text.unwrap_or("no reason is known"))))
     }
 
     pub(crate) fn from_arrow(error: ArrowError) -> Self {
         Self::from_datafusion(error.into())
     }
-}
-
-/// Joins the lines of a DataFusion message, which may quote a whole plan, and truncates it.
-fn one_line(message: &str) -> String {
-    const MAX_CHARS: usize = 600;
-    message.split_whitespace().flat_map(|word| " ".chars().chain(word.chars())).skip(1).take(MAX_CHARS).collect()
 }

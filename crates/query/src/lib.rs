@@ -47,6 +47,7 @@
 
 mod engine;
 mod error;
+mod message;
 mod output;
 mod published;
 mod sandbox;

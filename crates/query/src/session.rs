@@ -1,40 +1,32 @@
 //! Configures DataFusion, resolves table names and plans a statement.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, BooleanArray, RecordBatch, StringArray};
 use arrow::datatypes::{DataType, Fields};
-use datafusion::catalog::{
-    CatalogProvider as _, CatalogProviderList as _, MemoryCatalogProvider, MemoryCatalogProviderList,
-    MemorySchemaProvider, SchemaProvider as _, TableProvider,
-};
+use datafusion::catalog::TableProvider;
+use datafusion::common::TableReference;
 use datafusion::common::tree_node::TreeNode as _;
-use datafusion::common::{Column, TableReference};
 use datafusion::datasource::{ViewTable, provider_as_source};
 use datafusion::error::Result as DataFusionResult;
 use datafusion::execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
-use datafusion::execution::{FunctionRegistry as _, SendableRecordBatchStream, SessionState, SessionStateBuilder};
-use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder};
+use datafusion::execution::{SendableRecordBatchStream, SessionState, SessionStateBuilder};
+use datafusion::logical_expr::{LogicalPlan, LogicalPlanBuilder};
+use datafusion::optimizer::analyzer::Analyzer;
 use datafusion::physical_plan::execute_stream;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::prelude::{SQLOptions, SessionConfig};
 use datafusion::sql::parser::Statement;
-use datafusion_functions_json::JSON_UNION_DATA_TYPE;
-use datafusion_functions_json::functions::json_union_to_text;
 
 use crate::engine::{QueryLimits, QueryRequest};
 use crate::error::QueryError;
 use crate::output::sql_type_name;
-use crate::sandbox::{self, QueryControl, QueryMemoryPool};
+use crate::sandbox::{self, GuardCalls, QueryControl, QueryMemoryPool};
 use crate::scan::{FileCache, StreamTable, UTC};
 use crate::source::StreamSource;
-use crate::sql::{
-    DateBin, NumericCoercion, ParsedStatement, StatementKind, TemporalCoercion, equate_zeros, widen_functions,
-};
-
-const CATALOG: &str = "streamcast";
-const SCHEMA: &str = "public";
+use crate::sql::{self, DialectAnalyzer, ParsedStatement, StatementKind};
 
 /// The functions, options and memory pool from which each query's session is cloned.
 pub(crate) struct SessionTemplate(SessionState);
@@ -56,14 +48,18 @@ impl SessionTemplate {
             .with_memory_pool(Arc::new(QueryMemoryPool::new(limits)))
             .with_disk_manager_builder(disk.with_max_temp_directory_size(limits.max_spill_bytes))
             .build_arc()?;
-        let mut config = SessionConfig::new()
-            .with_default_catalog_and_schema(CATALOG, SCHEMA)
-            .with_target_partitions(limits.threads);
+        let mut config =
+            SessionConfig::new().with_create_default_catalog_and_schema(false).with_target_partitions(limits.threads);
         let options = config.options_mut();
-        options.execution.time_zone = Some(UTC.to_owned());
+        options.execution.time_zone = Some(UTC.parse()?);
+        // The logical plan can know that a value is never null where the physical plan does not.
+        options.execution.skip_physical_aggregate_schema_check = true;
         let merge_bytes = &mut options.execution.sort_spill_reservation_bytes;
         *merge_bytes = (*merge_bytes).min(limits.memory_bytes / 4 / limits.threads);
         options.sql_parser.enable_ident_normalization = false;
+        options.sql_parser.parse_float_as_decimal = true;
+        // A function without an order of its own follows that of its subquery.
+        options.sql_parser.enable_subquery_sort_elimination = false;
         options.sql_parser.default_null_ordering = "nulls_last".to_owned();
         // This operator allocates for `LIMIT` groups in advance, outside the memory pool.
         options.optimizer.enable_topk_aggregation = false;
@@ -72,15 +68,7 @@ impl SessionTemplate {
         options.optimizer.enable_aggregate_dynamic_filter_pushdown = false;
         let builder = SessionStateBuilder::new().with_config(config).with_runtime_env(environment);
         let mut state = builder.with_default_features().build();
-        datafusion_functions_json::register_all(&mut state)?;
-        state.register_udf(datafusion::functions::datetime::now(state.config_options()))?;
-        state.register_udf(Arc::new(DateBin::new().into()))?;
-        state.register_expr_planner(Arc::new(NumericCoercion))?;
-        state.register_function_rewrite(Arc::new(NumericCoercion))?;
-        state.register_expr_planner(Arc::new(TemporalCoercion))?;
-        state.register_function_rewrite(Arc::new(TemporalCoercion))?;
-        widen_functions(&mut state)?;
-        sandbox::restrict_functions(&mut state, limits.memory_bytes)?;
+        sql::register_functions(&mut state)?;
         Ok(Self(state))
     }
 
@@ -108,10 +96,10 @@ impl SessionTemplate {
             }
             return single_batch(vec![("name", Arc::new(StringArray::from(names)))]);
         }
-        let mut state = self.0.clone();
+        let state = &self.0;
         let mut tables: Vec<Arc<StreamTable>> = Vec::new();
         let mut spellings = Vec::new();
-        for reference in table_references(&state, parsed.statement())? {
+        for reference in table_references(state, parsed.statement())? {
             // An unknown name may be a common table expression in another case, so errors are reported below.
             if let Ok(stream) = resolve_stream(reference.table(), &streams, request)
                 && tables.iter().all(|table| table.name() != stream)
@@ -125,22 +113,22 @@ impl SessionTemplate {
         if let (StatementKind::Describe, [table]) = (parsed.kind(), &tables[..]) {
             return describe(table.schema().fields());
         }
-        let statement = parsed.with_spellings(&spellings)?;
+        let is_optimized = parsed.is_optimized();
+        let statement = parsed.with_spellings(&spellings, state)?;
         let streams: Vec<String> = tables.iter().map(|table| table.name().to_owned()).collect();
-        let schema = MemorySchemaProvider::new();
-        for reference in table_references(&state, &statement)? {
+        let mut named = HashMap::new();
+        for reference in table_references(state, &statement)? {
             let name = reference.table();
             let stream = match resolve_stream(name, &streams, request) {
                 Err(_) if state.table_functions().contains_key(name) => continue,
                 resolved => resolved?,
             };
             if let Some(table) = tables.iter().find(|table| table.name() == stream) {
-                narrow(&state, table.clone(), request.row_condition.as_deref())
-                    .and_then(|table| schema.register_table(name.to_owned(), table))
-                    .map_err(QueryError::from_datafusion)?;
+                let table = narrow(state, table.clone(), request.row_condition.as_deref());
+                named.insert(name.to_owned(), table.map_err(QueryError::from_datafusion)?);
             }
         }
-        start(&mut state, schema, statement, control).await.map_err(QueryError::from_datafusion)
+        start(state.clone(), named, statement, is_optimized, control).await.map_err(QueryError::from_datafusion)
     }
 }
 
@@ -157,18 +145,23 @@ fn narrow(
 }
 
 async fn start(
-    state: &mut SessionState,
-    tables: MemorySchemaProvider,
+    state: SessionState,
+    tables: HashMap<String, Arc<dyn TableProvider>>,
     statement: Statement,
+    is_optimized: bool,
     control: &Arc<QueryControl>,
 ) -> DataFusionResult<SendableRecordBatchStream> {
-    let (catalogs, catalog) = (MemoryCatalogProviderList::new(), MemoryCatalogProvider::new());
-    catalog.register_schema(SCHEMA, Arc::new(tables))?;
-    catalogs.register_catalog(CATALOG.to_owned(), Arc::new(catalog));
-    state.register_catalog_list(Arc::new(catalogs));
+    let mut analyzer_rules = Analyzer::new().rules;
+    analyzer_rules.insert(0, Arc::new(DialectAnalyzer));
+    analyzer_rules.push(Arc::new(GuardCalls(control.clone())));
+    let mut state = SessionStateBuilder::new_from_existing(state)
+        .with_analyzer_rules(analyzer_rules)
+        .with_optimizer_rules(sql::logical_rules(is_optimized))
+        .with_physical_optimizer_rules(sql::physical_rules(is_optimized))
+        .build();
     state.mark_start_execution();
 
-    let plan = state.statement_to_plan(statement).await?;
+    let plan = sql::plan_statement(&state, tables, statement, control)?;
     SQLOptions::new().with_allow_ddl(false).with_allow_dml(false).with_allow_statements(false).verify_plan(&plan)?;
     sandbox::check_plan(&plan)?;
     let options = state.config_mut().options_mut();
@@ -185,27 +178,11 @@ async fn start(
         options.optimizer.enable_topk_dynamic_filter_pushdown = false;
     }
     control.checkpoint()?;
-    let plan = equate_zeros(state.optimize(&print_json_values(plan)?)?)?;
-    let plan = sandbox::add_memory_checks(sandbox::add_join_checkpoints(plan, control)?, control)?;
-    let physical = state.query_planner().create_physical_plan(&plan, state).await?;
+    let plan = sql::break_ties(state.optimize(&plan)?)?;
+    let plan = sandbox::add_join_checkpoints(plan, control)?;
+    control.finish_planning();
+    let physical = state.query_planner().create_physical_plan(&plan, &state).await?;
     execute_stream(sandbox::add_checkpoints(physical, &plan, control)?, state.task_ctx())
-}
-
-/// Converts the results of `->`, which have a union type, to JSON text.
-fn print_json_values(plan: LogicalPlan) -> DataFusionResult<LogicalPlan> {
-    let schema = plan.schema().clone();
-    if schema.fields().iter().all(|field| *field.data_type() != *JSON_UNION_DATA_TYPE) {
-        return Ok(plan);
-    }
-    let columns = schema.iter().map(|(qualifier, field)| {
-        let column = Expr::Column(Column::from((qualifier, field)));
-        if *field.data_type() == *JSON_UNION_DATA_TYPE {
-            json_union_to_text(column).alias(field.name())
-        } else {
-            column
-        }
-    });
-    LogicalPlanBuilder::from(plan).project(columns)?.build()
 }
 
 /// Returns the distinct names in the statement's `FROM` clauses, except those of common table expressions.

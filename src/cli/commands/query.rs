@@ -1,7 +1,7 @@
 //! The `query` command: runs SQL on a broker, a stopped data root or a published location.
 
 use std::fs::{File, Permissions};
-use std::io::{self, IsTerminal as _, Write};
+use std::io::{self, IsTerminal as _, Read as _, Write};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use futures_util::TryStreamExt as _;
 use streamcast_api::{SqlError, SqlRequest, SqlService};
 use streamcast_client::{ClientError, ControlApiClient, QueryEvent};
+use streamcast_proto::MAX_SQL_BYTES;
 use tempfile::NamedTempFile;
 
 use crate::broker::local_sql_service;
@@ -53,6 +54,16 @@ pub(crate) struct QueryCommandArgs {
     log: LoggingArgs,
 }
 
+/// Reads a statement from standard input, and stops at the limit on its length.
+fn read_statement() -> io::Result<String> {
+    let mut bytes = Vec::new();
+    io::stdin().take(MAX_SQL_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > MAX_SQL_BYTES {
+        return Err(io::Error::other(format!("the statement has more than {MAX_SQL_BYTES} bytes")));
+    }
+    String::from_utf8(bytes).map_err(io::Error::other)
+}
+
 /// Runs `query` and writes the result.
 pub(crate) fn run(args: QueryCommandArgs) -> CliResult {
     let QueryCommandArgs { sql, format, output, as_of_offset, as_of, published, location, log } = args;
@@ -61,7 +72,7 @@ pub(crate) fn run(args: QueryCommandArgs) -> CliResult {
         return Err(CliExitCode::Usage.report(&CliError::BinaryToTerminal));
     }
     let unreadable = |source| CliExitCode::File.report(&CliError::Input { path: "stdin".into(), source });
-    let sql = sql.filter(|sql| sql != "-").map_or_else(|| io::read_to_string(io::stdin()).map_err(unreadable), Ok)?;
+    let sql = sql.filter(|sql| sql != "-").map_or_else(|| read_statement().map_err(unreadable), Ok)?;
     let request = SqlRequest { sql, format: Some(format), as_of_offset, as_of_time: as_of };
     let target = match published {
         Some(_) => {

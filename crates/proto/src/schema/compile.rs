@@ -129,6 +129,13 @@ impl Schema {
         if self.has_constraints() { Schema::from_columns(parts.collect()) } else { self.clone() }
     }
 
+    /// Returns a schema with only the column at `index`, nullable and without constraints.
+    #[must_use]
+    pub fn single_column(&self, index: usize) -> Schema {
+        let column = &self.columns()[index];
+        Schema::from_columns(vec![(column.name.clone(), column.kind.clone(), true)])
+    }
+
     /// Parses and compiles the text of a JSON Schema.
     ///
     /// # Errors

@@ -12,3 +12,6 @@ pub(crate) mod reply;
 pub(crate) mod row;
 pub(crate) mod run;
 pub(crate) mod target;
+
+/// Maximum length of a SQL statement.
+pub const MAX_SQL_BYTES: usize = 64 << 10;

@@ -25,7 +25,8 @@ pub(crate) fn sql_type_name(data_type: &DataType) -> String {
         DataType::Float64 => "DOUBLE",
         DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View => "VARCHAR",
         DataType::Binary | DataType::LargeBinary | DataType::BinaryView | DataType::FixedSizeBinary(_) => "BLOB",
-        DataType::Timestamp(..) => "TIMESTAMPTZ",
+        DataType::Timestamp(_, None) => "TIMESTAMP",
+        DataType::Timestamp(_, Some(_)) => "TIMESTAMPTZ",
         DataType::Date32 | DataType::Date64 => "DATE",
         DataType::Time32(_) | DataType::Time64(_) => "TIME",
         DataType::Duration(_) | DataType::Interval(_) => "INTERVAL",
@@ -75,11 +76,11 @@ fn portable_type(data_type: &DataType, is_parquet: bool) -> DataType {
         // Few readers support 256 bits.
         DataType::Decimal256(_, scale @ ..=MAX_NARROW_SCALE) => DataType::Decimal128(DECIMAL128_MAX_PRECISION, *scale),
         // Parquet has neither timestamps in seconds nor intervals with nanoseconds.
-        DataType::Timestamp(TimeUnit::Second, _) if is_parquet => {
-            DataType::Timestamp(TimeUnit::Millisecond, Some(UTC.into()))
+        DataType::Timestamp(TimeUnit::Second, zone) if is_parquet => {
+            DataType::Timestamp(TimeUnit::Millisecond, zone.as_ref().map(|_| UTC.into()))
         }
         DataType::Interval(_) if is_parquet => DataType::Utf8,
-        DataType::Timestamp(unit, _) => DataType::Timestamp(*unit, Some(UTC.into())),
+        DataType::Timestamp(unit, Some(_)) => DataType::Timestamp(*unit, Some(UTC.into())),
         DataType::List(item) => DataType::List(child(item)),
         DataType::Struct(fields) => DataType::Struct(fields.iter().map(child).collect()),
         DataType::Map(entries, is_sorted) => DataType::Map(child(entries), *is_sorted),

@@ -36,6 +36,8 @@ impl EncoderFactory for ValueEncoders {
             Ok::<_, ArrowError>(encoder(move |row, out| drop(write!(out, "\"{}\"", formatter.value(row)))))
         };
         let encoder = match array.data_type() {
+            DataType::Timestamp(TimeUnit::Nanosecond, None) => quoted(Some("%Y-%m-%dT%H:%M:%S%.9f"))?,
+            DataType::Timestamp(_, None) => quoted(Some("%Y-%m-%dT%H:%M:%S%.6f"))?,
             DataType::Timestamp(TimeUnit::Nanosecond, _) => quoted(Some("%Y-%m-%dT%H:%M:%S%.9fZ"))?,
             DataType::Timestamp(..) => quoted(Some("%Y-%m-%dT%H:%M:%S%.6fZ"))?,
             data_type if data_type.is_decimal() => quoted(None)?,

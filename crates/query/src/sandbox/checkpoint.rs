@@ -7,59 +7,31 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use datafusion::common::internal_err;
-use datafusion::common::tree_node::{Transformed, TreeNode as _};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::error::Result;
 use datafusion::execution::memory_pool::MemoryConsumer;
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
-use datafusion::logical_expr::expr_rewriter::NamePreserver;
-use datafusion::logical_expr::utils::merge_schema;
-use datafusion::logical_expr::{Expr, ExprSchemable as _, LogicalPlan};
+use datafusion::logical_expr::LogicalPlan;
 use datafusion::physical_plan::coop::make_cooperative;
+use datafusion::physical_plan::execution_plan::replace_children_if_necessary;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
-use datafusion::physical_plan::{DisplayAs, DisplayFormatType, ExecutionPlan, PlanProperties};
+use datafusion::physical_plan::{DisplayAs, DisplayFormatType, ExecutionPlan, PhysicalExpr, PlanProperties};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::control::QueryControl;
-use super::functions::{expanded_bytes, inspect, reset_allocation_budget};
+use super::functions::checkpoint;
 use super::repetition::{Constants, RepeatedValues, RepetitionCheck};
-use super::row_size::fixed_bytes;
-use crate::error::QueryError;
+use super::row_size::expanded_bytes;
 
 /// Adds a checkpoint to each join condition. A join that rejects all pairs of rows produces no batches.
 pub(crate) fn add_join_checkpoints(plan: LogicalPlan, control: &Arc<QueryControl>) -> Result<LogicalPlan> {
     let rewritten = plan.transform_up_with_subqueries(|node| match node {
         LogicalPlan::Join(mut join) => {
-            let control = control.clone();
-            join.filter = join.filter.map(|filter| inspect("checkpoint", filter, move |_| control.checkpoint()));
+            join.filter = join.filter.map(|filter| checkpoint(filter, control));
             Ok(Transformed::yes(LogicalPlan::Join(join)))
         }
         other => Ok(Transformed::no(other)),
-    })?;
-    Ok(rewritten.data)
-}
-
-/// Checks the query's memory after each expression that computes values of variable size. One operator can evaluate
-/// hundreds of them before it produces a batch.
-pub(crate) fn add_memory_checks(plan: LogicalPlan, control: &Arc<QueryControl>) -> Result<LogicalPlan> {
-    let rewritten = plan.transform_up_with_subqueries(|node| {
-        use LogicalPlan::{Aggregate, Filter, Join, Projection, Sort, Window};
-        if !matches!(node, Aggregate(_) | Filter(_) | Join(_) | Projection(_) | Sort(_) | Window(_)) {
-            return Ok(Transformed::no(node));
-        }
-        let (schema, names) = (merge_schema(&node.inputs()), NamePreserver::new(&node));
-        let add_check = |expr: Expr| {
-            let computes = matches!(expr, Expr::ScalarFunction(_) | Expr::Case(_) | Expr::Cast(_) | Expr::TryCast(_));
-            if !computes || !expr.get_type(&schema).is_ok_and(|data_type| fixed_bytes(&data_type).is_none()) {
-                return Ok(Transformed::no(expr));
-            }
-            let heap = control.heap.clone();
-            Ok(Transformed::yes(inspect("checked", expr, move |_| heap.check().map_err(QueryError::into_datafusion))))
-        };
-        node.map_expressions(|expr| {
-            let name = names.save(&expr);
-            Ok(expr.transform_up(add_check)?.update_data(|expr| name.restore(expr)))
-        })
     })?;
     Ok(rewritten.data)
 }
@@ -86,9 +58,7 @@ fn wrap(
     let children = plan.children().into_iter().zip(repeated.inputs_of(&*plan));
     let children = children.map(|(child, repeated)| wrap(child.clone(), control, output_rows.clone(), repeated));
     let children = children.collect::<Result<Vec<_>>>()?;
-    if !children.is_empty() {
-        plan = plan.with_new_children(children)?;
-    }
+    plan = replace_children_if_necessary(plan, children)?;
     Ok(Arc::new(CheckpointExec { input: plan, control: control.clone(), output_rows, consumer_rows, repeated }))
 }
 
@@ -130,6 +100,13 @@ impl ExecutionPlan for CheckpointExec {
         vec![&self.input]
     }
 
+    fn apply_expressions(
+        &self,
+        _: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>,
+    ) -> Result<TreeNodeRecursion> {
+        Ok(TreeNodeRecursion::Continue)
+    }
+
     fn with_new_children(self: Arc<Self>, mut children: Vec<Arc<dyn ExecutionPlan>>) -> Result<Arc<dyn ExecutionPlan>> {
         let Some(input) = children.pop() else { return internal_err!("a checkpoint needs an input") };
         Ok(Arc::new(Self { input, ..Self::clone(&self) }))
@@ -162,8 +139,7 @@ impl ExecutionPlan for CheckpointExec {
             let parts = repetition.admit(batch, buffered_rows)?;
             Ok(stream::iter(parts).map(Ok))
         });
-        // Each part has its own budget, and the check may have evaluated the arguments of window functions.
-        let mut batches = batches.try_flatten().inspect(|_| reset_allocation_budget()).boxed();
+        let mut batches = batches.try_flatten().boxed();
         // Some operators poll their input in tasks of their own.
         let batches = stream::poll_fn(move |context| heap.charge(|| batches.poll_next_unpin(context)));
         Ok(make_cooperative(Box::pin(RecordBatchStreamAdapter::new(self.schema(), batches))))

@@ -12,10 +12,9 @@ use datafusion::logical_expr::{Expr, LogicalPlan, Operator};
 use datafusion::sql::sqlparser::ast::{self, Visit as _, Visitor};
 use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
+use streamcast_proto::MAX_SQL_BYTES;
 
 use crate::error::QueryError;
-
-const MAX_SQL_BYTES: usize = 64 << 10;
 
 /// Maximum number of keywords, operators and opening brackets. It bounds the depth of the chains that the parser builds
 /// in a loop, to which its recursion limit does not apply.
@@ -29,8 +28,11 @@ const MAX_RELATIONS: usize = 200;
 /// Maximum number of expressions in a `CUBE`, which has one grouping set per subset.
 const MAX_CUBE_EXPRESSIONS: usize = 8;
 
-/// Maximum number of nodes in an expression, after the optimizer has inlined the columns of subqueries.
+/// Maximum number of nodes in the expressions of one clause, after the optimizer has inlined the columns of subqueries.
 const MAX_EXPANDED_NODES: usize = 50_000;
+
+/// A string literal counts as one node for every so many of its bytes.
+const LITERAL_BYTES_PER_NODE: usize = 256;
 
 fn limit_error(what: &str, limit: usize) -> QueryError {
     QueryError::Invalid(format!("the statement is too complex: it has more than {limit} {what}"))
@@ -140,6 +142,7 @@ pub(crate) fn check_plan(plan: &LogicalPlan) -> DataFusionResult<()> {
             sizes.push(expanded_nodes(expr, &column_nodes)?);
             Ok(TreeNodeRecursion::Continue)
         })?;
+        check_nodes(sizes.iter().sum())?;
         if let LogicalPlan::Projection(projection) = &node {
             for (field, size) in projection.schema.fields().iter().zip(sizes) {
                 let known = column_nodes.entry(field.name().clone()).or_default();
@@ -165,10 +168,17 @@ fn expanded_nodes(expr: &Expr, column_nodes: &HashMap<String, usize>) -> DataFus
         Expr::Column(column) => column_nodes.get(&column.name).copied().unwrap_or(1),
         Expr::Between(_) | Expr::InList(_) => 1 + sum + 2 * first,
         Expr::ScalarFunction(function) if function.func.short_circuits() => 1 + 2 * sum,
+        Expr::Literal(value, _) if value.data_type().is_string() || value.data_type().is_binary() => {
+            1 + value.size() / LITERAL_BYTES_PER_NODE
+        }
         _ => 1 + sum,
     };
+    check_nodes(nodes)
+}
+
+fn check_nodes(nodes: usize) -> DataFusionResult<usize> {
     if nodes > MAX_EXPANDED_NODES {
-        return plan_err!("{}", limit_error("terms in an expanded expression", MAX_EXPANDED_NODES));
+        return plan_err!("{}", limit_error("terms in the expanded expressions of a clause", MAX_EXPANDED_NODES));
     }
     Ok(nodes)
 }
@@ -179,8 +189,15 @@ fn check_memory_bound(expr: &Expr) -> DataFusionResult<()> {
         Expr::WindowFunction(window) if matches!(window.fun.name(), "array_agg" | "string_agg") => {
             return not_impl_err!("{} as a window function", window.fun.name());
         }
+        Expr::AggregateFunction(call) if sets_centroids(call.func.name(), &call.params.args) => {
+            return not_impl_err!("the number of centroids in {}", call.func.name());
+        }
+        Expr::WindowFunction(call) if sets_centroids(call.fun.name(), &call.params.args) => {
+            return not_impl_err!("the number of centroids in {}", call.fun.name());
+        }
         Expr::Cast(cast) if has_fixed_size_list(cast.field.data_type()) => return not_impl_err!("fixed-size lists"),
         Expr::TryCast(cast) if has_fixed_size_list(cast.field.data_type()) => return not_impl_err!("fixed-size lists"),
+        Expr::SimilarTo(like) => Some(&*like.pattern),
         Expr::ScalarFunction(function) if function.name().starts_with("regexp_") => function.args.get(1),
         Expr::BinaryExpr(binary) if matches!(binary.op, RegexMatch | RegexIMatch | RegexNotMatch | RegexNotIMatch) => {
             Some(&*binary.right)
@@ -192,6 +209,11 @@ fn check_memory_bound(expr: &Expr) -> DataFusionResult<()> {
         return not_impl_err!("regular expressions that are not constants");
     }
     Ok(())
+}
+
+/// Whether a call has the optional argument that makes each group allocate a digest of that size.
+fn sets_centroids(function: &str, arguments: &[Expr]) -> bool {
+    matches!((function, arguments.len()), ("approx_percentile_cont", 3..) | ("approx_percentile_cont_with_weight", 4..))
 }
 
 fn has_fixed_size_list(data_type: &DataType) -> bool {

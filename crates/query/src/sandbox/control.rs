@@ -9,7 +9,6 @@ use datafusion::error::DataFusionError;
 use streamcast_sys::throttle;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::functions::reset_allocation_budget;
 use super::heap::QueryHeap;
 use crate::error::QueryError;
 
@@ -44,18 +43,27 @@ impl CancellationToken {
 pub(crate) struct QueryControl {
     cancellation: Arc<CancellationToken>,
     pub(super) heap: Arc<QueryHeap>,
+    is_planning: AtomicBool,
     _slot: OwnedSemaphorePermit,
 }
 
 impl QueryControl {
     pub(crate) fn new(cancellation: Arc<CancellationToken>, heap: Arc<QueryHeap>, slot: OwnedSemaphorePermit) -> Self {
-        Self { cancellation, heap, _slot: slot }
+        Self { cancellation, heap, is_planning: AtomicBool::new(true), _slot: slot }
+    }
+
+    /// Whether functions are called to fold constants, and not yet for rows.
+    pub(super) fn is_planning(&self) -> bool {
+        self.is_planning.load(Relaxed)
+    }
+
+    pub(crate) fn finish_planning(&self) {
+        self.is_planning.store(false, Relaxed);
     }
 
     /// Called between two batches of work. Fails if the query should stop.
     pub(crate) fn checkpoint(&self) -> Result<(), DataFusionError> {
         throttle();
-        reset_allocation_budget();
         self.cancellation.check().and_then(|()| self.heap.check()).map_err(QueryError::into_datafusion)
     }
 }

@@ -1,193 +1,201 @@
-//! Bounds or removes the scalar functions whose result can be much larger than their arguments. They allocate outside
-//! the memory pool, and a failed allocation aborts the process.
+//! Bounds the memory and time of every scalar function, while constants are folded and while rows are processed.
+//!
+//! Functions allocate outside the memory pool, cannot be interrupted, and abort the process if an allocation fails. So
+//! each call that handles values of variable size goes through a guard, which knows nothing about the function:
+//!
+//! 1. It takes the [worst case](super::call_cost) of a row from the sizes of the arguments.
+//! 2. It calls the function on as many rows at once as fit the limit, and refuses a row that does not fit alone.
+//! 3. It counts the result against the query's memory for as long as the result exists.
 
-use std::cell::Cell;
-use std::fmt;
 use std::hash::{Hash, Hasher};
+use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{Array, AsArray as _};
-use arrow::compute::cast;
-use arrow::compute::kernels::length::length;
-use arrow::datatypes::{DataType, FieldRef, Int64Type};
-use datafusion::common::tree_node::Transformed;
-use datafusion::common::{DFSchema, resources_err};
+use arrow::array::{Array, ArrayRef};
+use arrow::compute::concat;
+use arrow::datatypes::{DataType, FieldRef};
+use datafusion::common::tree_node::{Transformed, TreeNode as _};
+use datafusion::common::{DFSchema, ScalarValue, resources_err};
 use datafusion::config::ConfigOptions;
 use datafusion::error::Result;
-use datafusion::execution::{FunctionRegistry as _, SessionState};
-use datafusion::logical_expr::expr_rewriter::FunctionRewrite;
+use datafusion::logical_expr::expr_rewriter::NamePreserver;
+use datafusion::logical_expr::simplify::{ExprSimplifyResult, SimplifyContext};
+use datafusion::logical_expr::type_coercion::functions::fields_with_udf;
+use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{
-    ColumnarValue, Expr, Operator, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility,
+    Cast, ColumnarValue, Expr, ExprSchemable as _, LogicalPlan, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF,
+    ScalarUDFImpl, Signature, TryCast, Volatility,
 };
+use datafusion::optimizer::AnalyzerRule;
 
-/// Scalar functions whose memory or time depends on their arguments in ways that [`estimate_bytes`] does not cover.
-/// The table functions `range` and `generate_series` produce batches, and remain.
-const REMOVED_FUNCTIONS: &[&str] = &[
-    "array_repeat",
-    "array_replace",
-    "array_replace_all",
-    "array_replace_n",
-    "array_resize",
-    "arrow_cast",
-    "arrow_try_cast",
-    "generate_series",
-    "levenshtein",
-    "range",
-];
+use super::call_cost::CallCost;
+use super::control::QueryControl;
+use super::patterns::operator_as_call;
+use super::row_size::{expanded_bytes, fixed_bytes};
+use crate::error::QueryError;
 
-/// Aggregate functions that allocate as many centroids as an argument specifies.
-const REMOVED_AGGREGATES: &[&str] = &["approx_percentile_cont", "approx_percentile_cont_with_weight"];
+/// A folded constant may be this much larger than its arguments. The optimizer copies constants, so a larger one is
+/// computed with the rows instead.
+const MAX_FOLDED_GROWTH_BYTES: usize = 1 << 10;
 
-/// Functions whose result size is estimated before each call.
-const BOUNDED_FUNCTIONS: &[&str] = &[
-    "array_append",
-    "array_concat",
-    "array_prepend",
-    "array_to_string",
-    "array_union",
-    "arrays_zip",
-    "concat",
-    "concat_ws",
-    "lpad",
-    "make_array",
-    "overlay",
-    "regexp_replace",
-    "repeat",
-    "replace",
-    "rpad",
-    "string_to_array",
-    "to_char",
-];
-
-/// Maximum size of a computed constant, which operators copy once per row of a batch.
-const MAX_CONSTANT_BYTES: usize = 64 << 10;
-
-thread_local! {
-    /// Bytes that bounded functions have produced on this thread for the current batch.
-    static ALLOCATED_BYTES: Cell<usize> = const { Cell::new(0) };
-}
-
-pub(super) fn reset_allocation_budget() {
-    ALLOCATED_BYTES.set(0);
-}
-
-/// Charges `bytes` to the current batch.
-fn charge(function: &str, call: &ScalarFunctionArgs, bytes: usize, budget_bytes: usize) -> Result<()> {
-    let is_constant = call.args.iter().all(|argument| matches!(argument, ColumnarValue::Scalar(_)));
-    if is_constant && bytes / call.number_rows.max(1) > MAX_CONSTANT_BYTES {
-        return resources_err!("{function} would produce a constant of more than {MAX_CONSTANT_BYTES} bytes");
-    }
-    let total = ALLOCATED_BYTES.get().saturating_add(bytes);
-    if total > budget_bytes {
-        return resources_err!("{function} would produce more than {budget_bytes} bytes for one batch of rows");
-    }
-    ALLOCATED_BYTES.set(total);
-    Ok(())
-}
-
-/// Removes the unbounded functions from `state`, and gives the bounded ones a part of `memory_bytes` per batch.
-pub(crate) fn restrict_functions(state: &mut SessionState, memory_bytes: usize) -> Result<()> {
-    for name in REMOVED_FUNCTIONS {
-        state.deregister_udf(name)?;
-    }
-    for name in REMOVED_AGGREGATES {
-        state.deregister_udaf(name)?;
-    }
-    state.register_function_rewrite(Arc::new(BoundFunctions { budget_bytes: memory_bytes / 4 }))
-}
-
-/// Returns the size of an array if no bytes were shared between its rows or with other arrays.
-pub(crate) fn expanded_bytes(array: &dyn Array) -> usize {
-    let view_bytes = |views: &[u128]| views.iter().map(|view| *view as u32 as usize + size_of::<u128>()).sum();
-    match array.data_type() {
-        DataType::Utf8View => view_bytes(array.as_string_view().views()),
-        DataType::BinaryView => view_bytes(array.as_binary_view().views()),
-        DataType::Struct(_) => array.as_struct().columns().iter().map(|column| expanded_bytes(column)).sum(),
-        DataType::List(_) => {
-            let list = array.as_list::<i32>();
-            let (first, end) = (list.offsets()[0] as usize, list.offsets()[list.len()] as usize);
-            expanded_bytes(&list.values().slice(first, end - first)) + list.len() * size_of::<i32>()
-        }
-        _ => array.to_data().get_slice_memory_size().unwrap_or_else(|_| array.get_array_memory_size()),
-    }
-}
-
-/// Returns the total size of a call's arguments, with each constant repeated for every row.
-fn argument_bytes(call: &ScalarFunctionArgs) -> Result<usize> {
-    let sizes = call.args.iter().map(|argument| match argument {
-        ColumnarValue::Array(array) => Ok(expanded_bytes(array)),
-        ColumnarValue::Scalar(value) => Ok(expanded_bytes(&value.to_array()?) * call.number_rows),
-    });
-    sizes.sum()
-}
-
-/// Returns one number per row for an argument: the value of an integer, or the length of a string or list.
-fn magnitudes(call: &ScalarFunctionArgs, index: usize) -> Result<Vec<usize>> {
-    let Some(argument) = call.args.get(index) else { return Ok(vec![0; call.number_rows]) };
-    let mut array =
-        argument.to_array(if matches!(argument, ColumnarValue::Scalar(_)) { 1 } else { call.number_rows })?;
-    if !array.data_type().is_integer() && !array.data_type().is_null() {
-        array = length(&array)?;
-    }
-    let numbers = cast(&array, &DataType::Int64)?;
-    let numbers: Vec<usize> =
-        numbers.as_primitive::<Int64Type>().iter().map(|number| number.unwrap_or(0).max(0) as usize).collect();
-    Ok(numbers.into_iter().cycle().take(call.number_rows).collect())
-}
-
-/// Returns the approximate upper bound of the size of a call's result.
-fn estimate_bytes(function: &str, call: &ScalarFunctionArgs) -> Result<usize> {
-    let has_flags = call.args.len() > 3;
-    let per_row: &dyn Fn(usize, usize, usize) -> usize = match function {
-        "repeat" => &|text, count, _| text.saturating_mul(count),
-        "lpad" | "rpad" => &|_, width, _| width,
-        "replace" => &|text, from, to| (text / from.max(1) + 1).saturating_mul(to),
-        // Without flags there is one match, which each two characters of the replacement can repeat.
-        "regexp_replace" => &|text, _, to| text.saturating_mul(if has_flags { to } else { to / 2 }),
-        "array_to_string" => &|items, separator, null| items.saturating_mul(separator + null),
-        "concat_ws" => &|separator, _, _| separator * (call.args.len() - 1),
-        _ => return argument_bytes(call),
-    };
-    let [first, second, third] = [magnitudes(call, 0)?, magnitudes(call, 1)?, magnitudes(call, 2)?];
-    let rows = (0..call.number_rows).map(|row| per_row(first[row], second[row], third[row]));
-    Ok(rows.fold(argument_bytes(call)?, usize::saturating_add))
-}
-
-/// Rewrites the calls of [`BOUNDED_FUNCTIONS`] and the operator `||`, before constants are folded.
+/// Guards all calls of a plan whose types are final.
 #[derive(Debug)]
-struct BoundFunctions {
-    budget_bytes: usize,
-}
+pub(crate) struct GuardCalls(pub(crate) Arc<QueryControl>);
 
-impl FunctionRewrite for BoundFunctions {
+impl AnalyzerRule for GuardCalls {
     fn name(&self) -> &str {
-        "bound_functions"
+        "guard_calls"
     }
 
-    fn rewrite(&self, expr: Expr, _: &DFSchema, _: &ConfigOptions) -> Result<Transformed<Expr>> {
-        let budget_bytes = self.budget_bytes;
-        Ok(match expr {
-            Expr::ScalarFunction(mut call) if BOUNDED_FUNCTIONS.contains(&call.name()) => {
-                call.func = Arc::new(BoundedFunction { inner: call.func, budget_bytes }.into());
-                Transformed::yes(Expr::ScalarFunction(call))
-            }
-            // The result is at most twice as large as an operand, so it can be charged afterwards.
-            Expr::BinaryExpr(ref binary) if binary.op == Operator::StringConcat => {
-                let check = move |call: &ScalarFunctionArgs| charge("||", call, argument_bytes(call)?, budget_bytes);
-                Transformed::yes(inspect("bounded", expr, check))
-            }
-            other => Transformed::no(other),
-        })
+    fn analyze(&self, plan: LogicalPlan, _: &ConfigOptions) -> Result<LogicalPlan> {
+        let plan = plan.transform_up_with_subqueries(|node| {
+            let schema = merge_schema(&node.inputs());
+            let names = NamePreserver::new(&node);
+            let rewrite = |expr: Expr| {
+                let name = names.save(&expr);
+                Ok(Transformed::yes(name.restore(guard_calls(expr, &schema, &self.0)?)))
+            };
+            node.map_expressions(|expr| match expr {
+                Expr::GroupingSet(_) => expr.map_children(&rewrite),
+                _ => rewrite(expr),
+            })
+        })?;
+        Ok(plan.data)
     }
 }
 
-#[derive(Debug, PartialEq, Eq, Hash)]
-struct BoundedFunction {
+/// Guards all calls of one expression.
+pub(crate) fn guard_calls(expr: Expr, schema: &DFSchema, control: &Arc<QueryControl>) -> Result<Expr> {
+    Ok(expr.transform_up(|expr| guard(expr, schema, control).map(Transformed::yes))?.data)
+}
+
+fn guard(expr: Expr, schema: &DFSchema, control: &Arc<QueryControl>) -> Result<Expr> {
+    let expr = operator_as_call(expr)?;
+    let varies = |expr: &Expr| expr.get_type(schema).map(|data_type| fixed_bytes(&data_type).is_none());
+    match &expr {
+        Expr::ScalarFunction(call) if !call.func.inner().is::<GuardedFunction>() => {
+            let mut fields = call.args.iter().map(|it| Ok(it.to_field(schema)?.1)).collect::<Result<Vec<_>>>()?;
+            let varying_arguments = fields.iter().filter(|field| fixed_bytes(field.data_type()).is_none()).count();
+            if varying_arguments < 2 && !varies(&expr)? {
+                return Ok(expr);
+            }
+            // No function has four optional arguments, and some variadic ones take theirs in pairs.
+            for _ in 0..2 {
+                fields.extend_from_within(fields.len().saturating_sub(2)..);
+            }
+            let is_variadic = fields_with_udf(&fields, &*call.func).is_ok();
+            let guarded = GuardedFunction { inner: call.func.clone(), is_variadic, control: control.clone() };
+            let Expr::ScalarFunction(call) = expr else { return Ok(expr) };
+            Ok(ScalarUDF::from(guarded).call(call.args))
+        }
+        Expr::Cast(Cast { expr: value, .. }) | Expr::TryCast(TryCast { expr: value, .. })
+            if value.as_literal().is_some() || value.get_type(schema)?.is_string() =>
+        {
+            Ok(expr)
+        }
+        // The result of an operator is about as large as its operands, so it is enough to count it afterwards.
+        Expr::BinaryExpr(_) | Expr::Case(_) | Expr::Cast(_) | Expr::TryCast(_) if varies(&expr)? => {
+            Ok(checkpoint(expr, control))
+        }
+        _ => Ok(expr),
+    }
+}
+
+/// Returns an expression with the value of `expr` that checks the query's limits each time it is evaluated.
+pub(super) fn checkpoint(expr: Expr, control: &Arc<QueryControl>) -> Expr {
+    let inner = Arc::new(Identity(Signature::any(1, Volatility::Immutable)).into());
+    ScalarUDF::from(GuardedFunction { inner, is_variadic: true, control: control.clone() }).call(vec![expr])
+}
+
+#[derive(Debug)]
+struct GuardedFunction {
     inner: Arc<ScalarUDF>,
-    budget_bytes: usize,
+    is_variadic: bool,
+    control: Arc<QueryControl>,
 }
 
-impl ScalarUDFImpl for BoundedFunction {
+impl PartialEq for GuardedFunction {
+    fn eq(&self, other: &Self) -> bool {
+        self.inner == other.inner
+    }
+}
+
+impl Eq for GuardedFunction {}
+
+impl Hash for GuardedFunction {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        self.inner.hash(hasher);
+    }
+}
+
+impl GuardedFunction {
+    /// Calls the function on `rows`, in parts that each fit the limit.
+    fn invoke_in_parts(
+        &self,
+        call: &ScalarFunctionArgs,
+        cost: &CallCost,
+        rows: Range<usize>,
+        parts: &mut Vec<ArrayRef>,
+    ) -> Result<()> {
+        self.control.checkpoint()?;
+        let slice = |argument: &ColumnarValue| match argument {
+            ColumnarValue::Array(array) => ColumnarValue::Array(array.slice(rows.start, rows.len())),
+            constant @ ColumnarValue::Scalar(_) => constant.clone(),
+        };
+        let arguments: Vec<ColumnarValue> = call.args.iter().map(slice).collect();
+        let limit = self.control.heap.call_limit_bytes;
+        if cost.row_bytes(&arguments)?.saturating_mul(rows.len()) <= limit {
+            let part = self.inner.invoke_with_args(with_arguments(call, arguments, rows.len()))?;
+            parts.push(part.into_array(rows.len())?);
+            return self.check_result(parts.iter().map(|part| expanded_bytes(part)).sum());
+        }
+        if rows.len() <= 1 {
+            return resources_err!("{} could need more than {limit} bytes or steps for one row", self.name());
+        }
+        let middle = rows.start.midpoint(rows.end);
+        self.invoke_in_parts(call, cost, rows.start..middle, parts)?;
+        self.invoke_in_parts(call, cost, middle..rows.end, parts)
+    }
+
+    fn check_result(&self, bytes: usize) -> Result<()> {
+        let limit = self.control.heap.result_limit_bytes;
+        if bytes > limit {
+            let what = if self.inner.inner().is::<Identity>() { "an operator" } else { self.name() };
+            return resources_err!("{what} produces more than {limit} bytes for one batch of rows");
+        }
+        Ok(())
+    }
+
+    fn invoke_on_rows(&self, call: &ScalarFunctionArgs) -> Result<ArrayRef> {
+        let cost = CallCost::new(&self.inner, self.is_variadic, call, &self.control)?;
+        let mut parts = Vec::new();
+        self.invoke_in_parts(call, &cost, 0..call.number_rows, &mut parts)?;
+        match &parts[..] {
+            [whole] => Ok(whole.clone()),
+            _ => Ok(concat(&parts.iter().map(AsRef::as_ref).collect::<Vec<&dyn Array>>())?),
+        }
+    }
+
+    fn hold(&self, result: ArrayRef) -> Result<ColumnarValue> {
+        let bytes = expanded_bytes(&result);
+        self.check_result(bytes)?;
+        self.control.heap.hold(&result, bytes).map_err(QueryError::into_datafusion)?;
+        Ok(ColumnarValue::Array(result))
+    }
+}
+
+/// Returns `call` with other arguments.
+pub(super) fn with_arguments(call: &ScalarFunctionArgs, args: Vec<ColumnarValue>, rows: usize) -> ScalarFunctionArgs {
+    ScalarFunctionArgs {
+        args,
+        arg_fields: call.arg_fields.clone(),
+        number_rows: rows,
+        return_field: call.return_field.clone(),
+        config_options: call.config_options.clone(),
+    }
+}
+
+impl ScalarUDFImpl for GuardedFunction {
     fn name(&self) -> &str {
         self.inner.name()
     }
@@ -208,58 +216,57 @@ impl ScalarUDFImpl for BoundedFunction {
         self.inner.return_field_from_args(arguments)
     }
 
-    fn invoke_with_args(&self, call: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        charge(self.name(), &call, estimate_bytes(self.name(), &call)?, self.budget_bytes)?;
-        self.inner.invoke_with_args(call)
+    fn short_circuits(&self) -> bool {
+        self.inner.short_circuits()
+    }
+
+    /// Some functions, such as `coalesce`, exist only as the expression that they are simplified to.
+    fn simplify(&self, arguments: Vec<Expr>, context: &SimplifyContext) -> Result<ExprSimplifyResult> {
+        Ok(match self.inner.simplify(arguments, context)? {
+            ExprSimplifyResult::Simplified(expr) => {
+                ExprSimplifyResult::Simplified(guard(expr, context.schema(), &self.control)?)
+            }
+            original @ ExprSimplifyResult::Original(_) => original,
+        })
+    }
+
+    fn invoke_with_args(&self, mut call: ScalarFunctionArgs) -> Result<ColumnarValue> {
+        let mut constant_bytes = Some(0);
+        for argument in &call.args {
+            constant_bytes = match (argument, constant_bytes) {
+                (ColumnarValue::Scalar(value), Some(bytes)) => Some(bytes + expanded_bytes(&value.to_array()?)),
+                _ => None,
+            };
+        }
+        let is_volatile = self.signature().volatility == Volatility::Volatile;
+        let Some(constant_bytes) = constant_bytes.filter(|_| !is_volatile) else {
+            return self.hold(self.invoke_on_rows(&call)?);
+        };
+        let rows = std::mem::replace(&mut call.number_rows, 1);
+        let result = self.invoke_on_rows(&call)?;
+        let bytes = expanded_bytes(&result);
+        let value = ScalarValue::try_from_array(&result, 0)?;
+        if bytes <= constant_bytes + MAX_FOLDED_GROWTH_BYTES {
+            return Ok(ColumnarValue::Scalar(value));
+        }
+        if self.control.is_planning() {
+            return resources_err!("{} produces a constant of {bytes} bytes", self.name());
+        }
+        self.check_result(bytes.saturating_mul(rows))?;
+        self.hold(value.to_array_of_size(rows)?)
     }
 }
 
-/// Returns an expression with the value of `expr` that calls `check` on each evaluation.
-pub(super) fn inspect(
-    name: &'static str,
-    expr: Expr,
-    check: impl Fn(&ScalarFunctionArgs) -> Result<()> + Send + Sync + 'static,
-) -> Expr {
-    let signature = Signature::any(1, Volatility::Immutable);
-    ScalarUDF::from(InspectFunction { name, signature, check: Box::new(check) }).call(vec![expr])
-}
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Identity(Signature);
 
-type InspectCallback = Box<dyn Fn(&ScalarFunctionArgs) -> Result<()> + Send + Sync>;
-
-/// The identity function with a side effect. Within one query, the name determines the effect.
-struct InspectFunction {
-    name: &'static str,
-    signature: Signature,
-    check: InspectCallback,
-}
-
-impl fmt::Debug for InspectFunction {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(self.name)
-    }
-}
-
-impl PartialEq for InspectFunction {
-    fn eq(&self, other: &Self) -> bool {
-        self.name == other.name
-    }
-}
-
-impl Eq for InspectFunction {}
-
-impl Hash for InspectFunction {
-    fn hash<H: Hasher>(&self, hasher: &mut H) {
-        self.name.hash(hasher);
-    }
-}
-
-impl ScalarUDFImpl for InspectFunction {
+impl ScalarUDFImpl for Identity {
     fn name(&self) -> &str {
-        self.name
+        "checked"
     }
 
     fn signature(&self) -> &Signature {
-        &self.signature
+        &self.0
     }
 
     fn return_type(&self, types: &[DataType]) -> Result<DataType> {
@@ -271,7 +278,6 @@ impl ScalarUDFImpl for InspectFunction {
     }
 
     fn invoke_with_args(&self, mut call: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        (self.check)(&call)?;
         Ok(call.args.swap_remove(0))
     }
 }

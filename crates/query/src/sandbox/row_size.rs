@@ -11,6 +11,22 @@ pub(super) fn fixed_bytes(data_type: &DataType) -> Option<usize> {
     }
 }
 
+/// Returns the size of an array if no bytes were shared between its rows or with other arrays.
+pub(crate) fn expanded_bytes(array: &dyn Array) -> usize {
+    let view_bytes = |views: &[u128]| views.iter().map(|view| *view as u32 as usize + size_of::<u128>()).sum();
+    match array.data_type() {
+        DataType::Utf8View => view_bytes(array.as_string_view().views()),
+        DataType::BinaryView => view_bytes(array.as_binary_view().views()),
+        DataType::Struct(_) => array.as_struct().columns().iter().map(|column| expanded_bytes(column)).sum(),
+        DataType::List(_) => {
+            let list = array.as_list::<i32>();
+            let (first, end) = (list.offsets()[0] as usize, list.offsets()[list.len()] as usize);
+            expanded_bytes(&list.values().slice(first, end - first)) + list.len() * size_of::<i32>()
+        }
+        _ => array.to_data().get_slice_memory_size().unwrap_or_else(|_| array.get_array_memory_size()),
+    }
+}
+
 /// Returns the size in bytes of each of the `rows` rows of `columns`.
 pub(super) fn row_bytes(columns: &[ArrayRef], rows: usize) -> Vec<usize> {
     let mut sizes = vec![columns.iter().filter_map(|column| fixed_bytes(column.data_type())).sum(); rows];
@@ -57,7 +73,7 @@ fn value_bytes(array: &dyn Array) -> Vec<usize> {
         DataType::Map(..) => list_bytes(array.as_map().offsets(), array.as_map().entries()),
         DataType::Struct(_) => row_bytes(array.as_struct().columns(), array.len()),
         DataType::Dictionary(..) => vec![max_value_bytes(array.as_any_dictionary().values()); array.len()],
-        _ => (0..array.len()).map(|row| super::expanded_bytes(&array.slice(row, 1))).collect(),
+        _ => (0..array.len()).map(|row| expanded_bytes(&array.slice(row, 1))).collect(),
     }
 }
 

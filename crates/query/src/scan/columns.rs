@@ -10,30 +10,36 @@ use streamcast_table::TableLayout;
 pub(crate) const UTC: &str = "+00:00";
 
 /// Position of the offset among the columns of a table or a log. The stamp is the last column of both.
-pub(super) const OFFSET_INDEX: usize = 0;
+pub(crate) const OFFSET_INDEX: usize = 0;
+
+/// Position of the JSON text among the columns of a schemaless log.
+pub(super) const ENTRY_INDEX: usize = 1;
 
 /// The physical columns of one log.
 pub(super) struct LogColumns {
     pub(super) layout: TableLayout,
     /// For each column of the table, its index in `layout`; `None` if the log does not have it.
     pub(super) positions: Vec<Option<usize>>,
+    /// Whether the log is from before the stream's first schema, so that the table's columns are inside its JSON text.
+    pub(super) is_untyped: bool,
 }
 
 impl LogColumns {
     /// Matches columns by name. As in a migration, a name may have changed its case.
     pub(super) fn new(layout: TableLayout, current: &Schema) -> Self {
         let own = layout.schema();
+        let is_untyped = own.is_any_object() && !current.is_any_object();
         let declared = current.columns().iter().map(|column| {
             let renamed = || {
                 let mut candidates = own.columns().iter();
                 candidates
                     .position(|old| old.name.eq_ignore_ascii_case(&column.name) && current.find(&old.name).is_none())
             };
-            own.find(&column.name).or_else(renamed).map(|index| index + 1)
+            if is_untyped { None } else { own.find(&column.name).or_else(renamed).map(|index| index + 1) }
         });
         let positions =
             [Some(OFFSET_INDEX)].into_iter().chain(declared).chain([Some(own.columns().len() + 1)]).collect();
-        Self { layout, positions }
+        Self { layout, positions, is_untyped }
     }
 
     /// Returns the physical field of the table's column `column`.

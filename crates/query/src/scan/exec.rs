@@ -3,21 +3,23 @@
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use arrow::array::RecordBatch;
+use arrow::array::{ArrayRef, AsArray as _, RecordBatch, RecordBatchOptions, new_null_array};
+use arrow::compute::{CastOptions, cast_with_options};
 use arrow::datatypes::DataType;
+use arrow::error::ArrowError;
 use datafusion::common::Statistics;
 use datafusion::common::stats::Precision;
+use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::config::ConfigOptions;
 use datafusion::error::Result;
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
-use datafusion::physical_expr::expressions::Column;
+use datafusion::physical_expr::expressions::{Column, DynamicFilterTracking};
 use datafusion::physical_expr::{EquivalenceProperties, PhysicalSortExpr};
-use datafusion::physical_expr_common::physical_expr::is_dynamic_physical_expr;
-use datafusion::physical_plan::execution_plan::{Boundedness, EmissionType, SchedulingType};
+use datafusion::physical_plan::execution_plan::{Boundedness, EmissionType, SchedulingType, apply_expression_roots};
 use datafusion::physical_plan::filter_pushdown::{ChildPushdownResult, FilterPushdownPhase, FilterPushdownPropagation};
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::{
-    DisplayAs, DisplayFormatType, ExecutionPlan, Partitioning, PlanProperties, SortOrderPushdownResult,
+    DisplayAs, DisplayFormatType, ExecutionPlan, Partitioning, PhysicalExpr, PlanProperties, SortOrderPushdownResult,
 };
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _, future};
@@ -25,6 +27,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, future};
 use super::columns::OFFSET_INDEX;
 use super::file_scan::scan_file;
 use super::pruning::ScanPruner;
+use super::schemaless::read_column;
 use super::table::{Projection, ScanUnit, TableState};
 use super::unsealed_scan::scan_unsealed;
 use crate::error::QueryError;
@@ -48,6 +51,37 @@ impl PartitionScan {
         let mut pruner = self.pruner.lock().unwrap_or_else(PoisonError::into_inner);
         pruner.refresh();
         pruner.clone()
+    }
+
+    /// Builds a batch of `rows` rows. `find` returns the stored values of a table column, or `None` if
+    /// the log has none. `entries` is the JSON text of an untyped log.
+    pub(super) fn batch(
+        &self,
+        rows: usize,
+        entries: Option<&ArrayRef>,
+        find: impl Fn(usize) -> Option<ArrayRef>,
+    ) -> Result<RecordBatch, ArrowError> {
+        let strict = CastOptions { safe: false, ..CastOptions::default() };
+        let entries = entries.map(|entries| cast_with_options(entries, &DataType::Utf8View, &strict)).transpose()?;
+        let Projection { columns, schema } = &*self.projection;
+        let arrays = columns.iter().zip(schema.fields()).map(|(column, field)| {
+            let array = match (find(*column), &entries) {
+                (Some(array), _) => array,
+                (None, Some(entries)) if (1..self.table.stamp_index()).contains(column) => {
+                    let values = read_column(entries.as_string_view(), &self.table.snapshot.schema, column - 1);
+                    values.map_err(ArrowError::JsonError)?
+                }
+                (None, _) => return Ok(new_null_array(field.data_type(), rows)),
+            };
+            cast_with_options(&array, field.data_type(), &strict)
+        });
+        let options = RecordBatchOptions::new().with_row_count(Some(rows));
+        RecordBatch::try_new_with_options(schema.clone(), arrays.collect::<Result<_, _>>()?, &options)
+    }
+
+    /// Whether any of the projected columns is neither the offset nor the stamp.
+    pub(super) fn reads_values(&self) -> bool {
+        self.projection.columns.iter().any(|column| (1..self.table.stamp_index()).contains(column))
     }
 
     fn may_match(&self, unit: &ScanUnit) -> bool {
@@ -128,6 +162,13 @@ impl ExecutionPlan for StreamScanExec {
         Vec::new()
     }
 
+    fn apply_expressions(
+        &self,
+        visit: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>,
+    ) -> Result<TreeNodeRecursion> {
+        apply_expression_roots(&self.pruner.dynamic_filters, visit)
+    }
+
     fn with_new_children(self: Arc<Self>, _: Vec<Arc<dyn ExecutionPlan>>) -> Result<Arc<dyn ExecutionPlan>> {
         Ok(self)
     }
@@ -150,7 +191,9 @@ impl ExecutionPlan for StreamScanExec {
     ) -> Result<FilterPushdownPropagation<Arc<dyn ExecutionPlan>>> {
         let mut scan = self.clone();
         let filters = pushed.parent_filters.iter().map(|pushed| pushed.filter.clone());
-        scan.pruner.dynamic_filters.extend(filters.filter(is_dynamic_physical_expr));
+        scan.pruner
+            .dynamic_filters
+            .extend(filters.filter(|filter| DynamicFilterTracking::classify(filter).contains_dynamic_filter()));
         Ok(FilterPushdownPropagation::all_unsupported(pushed).with_updated_node(Arc::new(scan)))
     }
 

@@ -15,7 +15,7 @@ use parquet::arrow::{ParquetRecordBatchStreamBuilder, ProjectionMask};
 use parquet::errors::{ParquetError, Result};
 use streamcast_table::{DataFile, RowGroupLayout};
 
-use super::columns::OFFSET_INDEX;
+use super::columns::{ENTRY_INDEX, OFFSET_INDEX};
 use super::exec::{BatchStream, PartitionScan};
 use super::file_cache::{FileFooter, FileReader};
 use super::pruning::ScanPruner;
@@ -62,6 +62,8 @@ struct FileScan {
     decoded: Vec<usize>,
     /// For each column of the table, its index in a decoded batch.
     positions: Vec<Option<usize>>,
+    /// Index of the JSON text in a decoded batch, if the log is untyped.
+    entry_position: Option<usize>,
     /// Whether some rows may be hidden by their offset, and by their stamp.
     filters_offsets: bool,
     filters_stamps: bool,
@@ -89,7 +91,9 @@ impl FileScan {
         }
         let stored = footer.metadata.schema();
         let mut roots = Vec::new();
-        let mut statistics_fields = vec![Field::new("", DataType::Null, true); stored.fields().len()];
+        // DataFusion also looks up a column by its index in the table.
+        let width = stored.fields().len().max(table.schema.fields().len());
+        let mut statistics_fields = vec![Field::new("", DataType::Null, true); width];
         for (column, field) in table.schema.fields().iter().enumerate() {
             let physical = table.logs[log].field(column);
             let root = physical.and_then(|physical| stored.index_of(physical.name()).ok());
@@ -108,13 +112,18 @@ impl FileScan {
         let filters_stamps = !table.visibility.includes_stamp(file.ts_us.1);
         let filtered = [filters_offsets.then_some(OFFSET_INDEX), filters_stamps.then_some(table.stamp_index())];
         let needed = scan.projection.columns.iter().copied().chain(filtered.into_iter().flatten());
-        let mut decoded: Vec<usize> = needed.filter_map(|column| roots[column]).collect();
+        let mut entry_root = None;
+        if table.logs[log].is_untyped && scan.reads_values() {
+            entry_root = Some(stored.index_of(table.logs[log].layout.arrow().field(ENTRY_INDEX).name())?);
+        }
+        let mut decoded: Vec<usize> = needed.filter_map(|column| roots[column]).chain(entry_root).collect();
         decoded.sort_unstable();
         decoded.dedup();
         let group_count = metadata.num_row_groups();
         Ok(Self {
             statistics_schema: Schema::new(Fields::from(statistics_fields)),
             positions: roots.iter().map(|root| decoded.binary_search(root.as_ref()?).ok()).collect(),
+            entry_position: entry_root.and_then(|root| decoded.binary_search(&root).ok()),
             decoded,
             filters_offsets,
             filters_stamps,
@@ -194,7 +203,8 @@ impl FileScan {
         if let Some(visible) = visible {
             batch = filter_record_batch(&batch, &visible)?;
         }
-        Ok(self.scan.projection.batch(batch.num_rows(), |index| column(&batch, index))?)
+        let entries = self.entry_position.map(|index| batch.column(index));
+        Ok(self.scan.batch(batch.num_rows(), entries, |index| column(&batch, index))?)
     }
 }
 

@@ -6,12 +6,14 @@ mod columns;
 mod exec;
 mod file_cache;
 mod file_scan;
+mod prunable;
 mod pruning;
 mod row_pages;
+mod schemaless;
 mod table;
 mod unsealed_scan;
 mod visibility;
 
-pub(crate) use columns::UTC;
+pub(crate) use columns::{OFFSET_INDEX, UTC};
 pub(crate) use file_cache::FileCache;
 pub(crate) use table::StreamTable;

@@ -13,13 +13,14 @@ use datafusion::datasource::physical_plan::parquet::{
 };
 use datafusion::physical_expr::utils::{collect_columns, conjunction_opt, reassign_expr_columns};
 use datafusion::physical_expr_common::physical_expr::{snapshot_generation, snapshot_physical_expr};
-use datafusion::physical_optimizer::pruning::PruningPredicate;
+use datafusion::physical_optimizer::pruning::{PruningPredicate, PruningPredicateBuilder};
 use datafusion::physical_plan::PhysicalExpr;
 use datafusion::physical_plan::metrics::ExecutionPlanMetricsSet;
 use parquet::file::metadata::ParquetMetaData;
 use streamcast_table::{ColumnStats, UNKNOWN_TIMESTAMPS};
 
 use super::columns::OFFSET_INDEX;
+use super::prunable::prunable_part;
 use super::table::{ScanUnit, TableState};
 
 /// Candidates that [`ScanPruner::lowest_matching_stamp`] tests at once.
@@ -54,7 +55,9 @@ impl ScanPruner {
             snapshot_physical_expr(filter.clone()).and_then(|filter| reassign_expr_columns(filter, &self.schema)).ok()
         });
         self.compiled = conjunction_opt(self.filter.iter().cloned().chain(dynamic)).and_then(|filter| {
-            let predicate = PruningPredicate::try_new(filter.clone(), self.schema.clone()).ok()?;
+            let filter = prunable_part(&filter, &self.schema);
+            let builder = PruningPredicateBuilder::new().with_file_schema(self.schema.clone());
+            let predicate = builder.try_build(filter.clone()).ok()?;
             let pages = PagePruningAccessPlanFilter::new(&filter, self.schema.clone());
             (!predicate.always_true()).then(|| Arc::new((predicate, pages)))
         });
@@ -109,7 +112,7 @@ impl ScanPruner {
         let metrics = ParquetFileMetrics::new(0, "", &ExecutionPlanMetricsSet::new());
         let leaves = metadata.file_metadata().schema_descr();
         let mut filter = RowGroupAccessPlanFilter::new(plan);
-        filter.prune_by_statistics(schema, leaves, metadata.row_groups(), predicate, &metrics);
+        filter.prune_by_statistics_with_metadata(schema, metadata, predicate, &metrics);
         pages.prune_plan_with_page_index(filter.build(), schema, leaves, metadata, &metrics).into_inner()
     }
 }
@@ -167,6 +170,7 @@ impl PruningStatistics for UnitStatistics<'_> {
     fn null_counts(&self, column: &Column) -> Option<ArrayRef> {
         let index = self.table.schema.index_of(&column.name).ok()?;
         let counts = self.units.iter().map(|unit| match self.table.logs[unit.log].positions[index] {
+            None if self.table.logs[unit.log].is_untyped => None,
             None => Some(self.rows(unit)),
             // A count of zero without bounds may mean that the file has no statistics.
             Some(_) => {

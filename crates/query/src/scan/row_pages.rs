@@ -40,7 +40,6 @@ struct PageReader {
 impl StreamSnapshot {
     /// Returns the rows in offset order, as a replay sends them, up to the stamp `max_ts_us` if one is given. A page may
     /// be empty. Reads one file at a time on Tokio's blocking pool. An error is the last item.
-    #[must_use]
     pub fn into_pages(mut self, max_ts_us: Option<i64>) -> BoxStream<'static, Result<RowPage, QueryError>> {
         let visibility = RowVisibility::new(self.offsets.clone(), std::mem::take(&mut self.erased), max_ts_us);
         let mut parts = VecDeque::new();

@@ -4,10 +4,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions, new_null_array};
-use arrow::compute::{CastOptions, cast_with_options};
 use arrow::datatypes::SchemaRef;
-use arrow::error::ArrowError;
 use async_trait::async_trait;
 use datafusion::catalog::{Session, TableProvider};
 use datafusion::common::{DFSchema, ScalarValue};
@@ -64,23 +61,6 @@ pub(super) struct Projection {
     /// Indices into the table's schema.
     pub(super) columns: Vec<usize>,
     pub(super) schema: SchemaRef,
-}
-
-impl Projection {
-    /// Builds a batch of `rows` rows. `find` returns the stored values of a table column, or `None` if all are null.
-    pub(super) fn batch(
-        &self,
-        rows: usize,
-        find: impl Fn(usize) -> Option<ArrayRef>,
-    ) -> std::result::Result<RecordBatch, ArrowError> {
-        let strict = CastOptions { safe: false, ..CastOptions::default() };
-        let arrays = self.columns.iter().zip(self.schema.fields()).map(|(column, field)| match find(*column) {
-            Some(array) => cast_with_options(&array, field.data_type(), &strict),
-            None => Ok(new_null_array(field.data_type(), rows)),
-        });
-        let options = RecordBatchOptions::new().with_row_count(Some(rows));
-        RecordBatch::try_new_with_options(self.schema.clone(), arrays.collect::<Result<_, _>>()?, &options)
-    }
 }
 
 impl TableState {
@@ -185,12 +165,12 @@ impl TableProvider for StreamTable {
     async fn scan(
         &self,
         session: &dyn Session,
-        projection: Option<&Vec<usize>>,
+        projection: Option<&[usize]>,
         filters: &[Expr],
         _limit: Option<usize>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
         let table = &self.state;
-        let columns = projection.cloned().unwrap_or_else(|| (0..table.schema.fields().len()).collect());
+        let columns = projection.map_or_else(|| (0..table.schema.fields().len()).collect(), <[usize]>::to_vec);
         let projection = Projection { schema: Arc::new(table.schema.project(&columns)?), columns };
         let schema = DFSchema::try_from(table.schema.clone())?;
         // A filter that needs other inputs, such as a subquery's result, does not prune.

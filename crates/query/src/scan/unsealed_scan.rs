@@ -8,7 +8,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use streamcast_sys::throttle;
 use streamcast_table::RecordBatchBuilder;
 
-use super::columns::OFFSET_INDEX;
+use super::columns::{ENTRY_INDEX, OFFSET_INDEX};
 use super::exec::{BatchStream, PartitionScan};
 use super::file_scan::{MAX_BATCH_BYTES, MAX_BATCH_ROWS};
 use crate::error::QueryError;
@@ -57,9 +57,9 @@ fn convert_page(
 }
 
 fn convert_rows(scan: &PartitionScan, log: usize, rows: &[Row<'_>]) -> Result<RecordBatch, String> {
-    let (columns, stamp_index) = (&scan.table.logs[log], scan.table.stamp_index());
+    let columns = &scan.table.logs[log];
     let mut parsed = None;
-    if scan.projection.columns.iter().any(|column| ![OFFSET_INDEX, stamp_index].contains(column)) {
+    if scan.reads_values() {
         let mut builder = RecordBatchBuilder::new(columns.layout.clone());
         for some_rows in rows.chunks(64) {
             throttle();
@@ -77,5 +77,6 @@ fn convert_rows(scan: &PartitionScan, log: usize, rows: &[Row<'_>]) -> Result<Re
             None => Some(Arc::new(Int64Array::from_iter_values(rows.iter().map(|row| row.1)))),
         }
     };
-    scan.projection.batch(rows.len(), find).map_err(|error| error.to_string())
+    let entries = parsed.as_ref().filter(|_| columns.is_untyped).map(|batch| batch.column(ENTRY_INDEX));
+    scan.batch(rows.len(), entries, find).map_err(|error| error.to_string())
 }

@@ -6,7 +6,7 @@ use datafusion::sql::sqlparser::dialect::{Dialect, GenericDialect, Precedence};
 use datafusion::sql::sqlparser::parser::{Parser, ParserError};
 use datafusion::sql::sqlparser::tokenizer::Token;
 
-/// Standard SQL with common extensions. Unlike in [`GenericDialect`], the JSON operators bind tighter than comparisons.
+/// Standard SQL with common extensions. Unlike in [`GenericDialect`], the JSON operators and `^` bind tighter than `*`.
 #[derive(Debug)]
 pub(super) struct StreamDialect;
 
@@ -24,7 +24,7 @@ impl Dialect for StreamDialect {
     }
 
     fn get_next_precedence(&self, parser: &Parser<'_>) -> Option<Result<u8, ParserError>> {
-        matches!(parser.peek_token_ref().token, Token::Arrow | Token::LongArrow)
+        matches!(parser.peek_token_ref().token, Token::Arrow | Token::LongArrow | Token::Caret)
             .then(|| Ok(self.prec_value(Precedence::AtTz)))
     }
 

@@ -1,16 +1,23 @@
-//! Parsing, and the rules in which the SQL dialect differs from DataFusion's.
+//! Parsing, planning, and the rules in which the SQL dialect differs from DataFusion's.
+//!
+//! A statement passes through [`statement`], [`planner`], [`analyzer`], DataFusion's [`optimizer`] and [`ties`].
 
-mod date_bin;
+mod analyzer;
+mod coercion;
 mod dialect;
-mod numeric;
-mod signed_zero;
+mod expressions;
+mod functions;
+mod names;
+mod optimizer;
+mod planner;
 mod statement;
+mod syntax;
 mod temporal;
-mod widening;
+mod ties;
 
-pub(crate) use date_bin::DateBin;
-pub(crate) use numeric::{MAX_NARROW_SCALE, NumericCoercion};
-pub(crate) use signed_zero::equate_zeros;
+pub(crate) use analyzer::DialectAnalyzer;
+pub(crate) use functions::{MAX_NARROW_SCALE, register_functions};
+pub(crate) use optimizer::{logical_rules, physical_rules};
+pub(crate) use planner::plan_statement;
 pub(crate) use statement::{ParsedStatement, StatementKind};
-pub(crate) use temporal::TemporalCoercion;
-pub(crate) use widening::widen_functions;
+pub(crate) use ties::break_ties;

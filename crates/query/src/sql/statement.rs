@@ -2,13 +2,15 @@
 
 use std::collections::HashMap;
 
+use datafusion::execution::SessionState;
 use datafusion::sql::parser::Statement as DataFusionStatement;
 use datafusion::sql::sqlparser::ast::{Expr, Ident, SelectItem, SetExpr, Statement};
 use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::parser::{Parser, ParserError};
-use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
+use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer, Whitespace};
 
 use super::dialect::StreamDialect;
+use super::syntax::rewrite_syntax;
 use crate::error::QueryError;
 use crate::sandbox;
 
@@ -30,6 +32,8 @@ pub(crate) struct ParsedStatement {
 impl ParsedStatement {
     pub(crate) fn parse(sql: &str) -> Result<Self, QueryError> {
         sandbox::check_length(sql)?;
+        // Editors on Windows begin a file with a byte order mark.
+        let sql = sql.trim_start_matches('\u{feff}');
         let tokens = Tokenizer::new(&StreamDialect, sql).tokenize_with_location();
         let tokens = tokens.map_err(|error| syntax_error(error.into()))?;
         sandbox::check_tokens(&tokens)?;
@@ -49,6 +53,13 @@ impl ParsedStatement {
         self.kind
     }
 
+    /// Whether the statement lacks the hint `/*+ unoptimized */`.
+    pub(crate) fn is_optimized(&self) -> bool {
+        !self.tokens.iter().any(|token| {
+            matches!(&token.token, Token::Whitespace(Whitespace::MultiLineComment(text)) if text.trim() == "+ unoptimized")
+        })
+    }
+
     pub(crate) fn statement(&self) -> &DataFusionStatement {
         &self.statement
     }
@@ -57,7 +68,11 @@ impl ParsedStatement {
     ///
     /// `names` are the tables' and columns' own names. An identifier that matches only one of them, ignoring case,
     /// gets that spelling. One that matches several stays as it is. Any other gets the spelling of its first use.
-    pub(crate) fn with_spellings(mut self, names: &[String]) -> Result<DataFusionStatement, QueryError> {
+    pub(crate) fn with_spellings(
+        mut self,
+        names: &[String],
+        state: &SessionState,
+    ) -> Result<DataFusionStatement, QueryError> {
         let mut spellings: HashMap<String, Option<String>> = HashMap::new();
         for name in names {
             let spelling = spellings.entry(name.to_ascii_lowercase()).or_insert_with(|| Some(name.clone()));
@@ -87,6 +102,7 @@ impl ParsedStatement {
         if let Statement::Query(query) = &mut statement {
             name_columns(&mut query.body);
         }
+        rewrite_syntax(&mut statement, state)?;
         Ok(DataFusionStatement::Statement(Box::new(statement)))
     }
 }

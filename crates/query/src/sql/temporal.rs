@@ -1,160 +1,160 @@
-//! Coercion of timestamps.
+//! Coercion of timestamps, dates and intervals.
 //!
-//! DataFusion truncates an interval, or the finer of two timestamps, to the unit of the other operand. Here the
-//! coarser operand is converted instead.
+//! Values meet in microseconds, which cover the years up to 9999, or in nanoseconds if one of them has those.
+//! DataFusion would truncate an interval to the unit of a timestamp, and read every constant in nanoseconds, which end
+//! in the year 2262.
 
-use arrow::datatypes::{DataType, TimeUnit};
-use datafusion::common::tree_node::Transformed;
-use datafusion::common::{DFSchema, ScalarValue, plan_err};
-use datafusion::config::ConfigOptions;
+use std::sync::Arc;
+
+use arrow::array::timezone::Tz;
+use arrow::compute::kernels::cast_utils::string_to_datetime;
+use arrow::datatypes::DataType::{Date32, Duration, Interval, Timestamp};
+use arrow::datatypes::TimeUnit::{Microsecond, Nanosecond};
+use arrow::datatypes::{DataType, IntervalUnit, TimeUnit};
+use datafusion::common::{ScalarValue, plan_datafusion_err, plan_err};
 use datafusion::error::Result;
-use datafusion::functions::datetime::to_local_time;
-use datafusion::logical_expr::expr_rewriter::FunctionRewrite;
-use datafusion::logical_expr::interval_arithmetic::Interval;
-use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr};
-use datafusion::logical_expr::preimage::PreimageResult;
-use datafusion::logical_expr::simplify::SimplifyContext;
-use datafusion::logical_expr::{
-    Cast, ColumnarValue, Expr, ExprSchemable as _, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, TryCast,
-    Volatility, cast,
-};
-use datafusion::sql::sqlparser::ast::BinaryOperator;
 
+use super::coercion::{Operand, Purpose, any};
+use super::functions::interval_length;
 use crate::scan::UTC;
 
-/// Coerces timestamps that are compared, combined or used as a window's order, and casts them to local time.
-#[derive(Debug)]
-pub(crate) struct TemporalCoercion;
+const NANOS_PER_MICRO: i64 = 1000;
 
-impl ExprPlanner for TemporalCoercion {
-    fn plan_binary_op(&self, mut expr: RawBinaryExpr, schema: &DFSchema) -> Result<PlannerResult<RawBinaryExpr>> {
-        if !matches!(expr.op, BinaryOperator::And | BinaryOperator::Or | BinaryOperator::StringConcat) {
-            coerce(vec![&mut expr.left, &mut expr.right], schema);
+fn is_timestamp(data_type: &DataType) -> bool {
+    matches!(data_type, Timestamp(..))
+}
+
+fn is_span(data_type: &DataType) -> bool {
+    matches!(data_type, Duration(_) | Interval(_))
+}
+
+/// Converts operands, of which at least one is temporal, to their common type.
+pub(super) fn unify(operands: &mut [Operand<'_>], purpose: Purpose) -> Result<()> {
+    if any(operands, is_span) {
+        // Arrow compares intervals field by field, so that 25 hours would be less than a day.
+        if purpose == Purpose::Comparison || any(operands, |it| matches!(it, Duration(_))) {
+            to_durations(operands)?;
         }
-        Ok(PlannerResult::Original(expr))
+        return Ok(());
+    }
+    // A date would drop the time of day from the text.
+    let has_time_of_day = |operand: &Operand<'_>| operand.text().is_some_and(|text| text.contains(':'));
+    let needs_timestamps =
+        any(operands, is_timestamp) || (any(operands, |it| *it == Date32) && operands.iter().any(has_time_of_day));
+    if !needs_timestamps || operands.iter().all(|operand| operand.data_type == operands[0].data_type) {
+        return Ok(());
+    }
+    let zone = any(operands, |it| matches!(it, Timestamp(_, Some(_)))).then(|| Arc::from(UTC));
+    for operand in operands.iter_mut() {
+        parse_timestamp(operand, zone.clone())?;
+    }
+    // Text that is not a literal may have nanoseconds.
+    let unit = if any(operands, DataType::is_string) { Nanosecond } else { finest_unit(operands) };
+    for operand in operands {
+        if purpose == Purpose::Comparison
+            && unit == Nanosecond
+            && let Some(nanos) = saturated_nanos(operand)
+        {
+            operand.replace(ScalarValue::TimestampNanosecond(Some(nanos), zone.clone()));
+        } else if matches!(operand.data_type, Timestamp(..) | Date32) || operand.data_type.is_string() {
+            operand.cast(&Timestamp(unit, zone.clone()));
+        }
+    }
+    Ok(())
+}
+
+/// Prepares the operands of `+` or `-`.
+pub(super) fn coerce_arithmetic(operands: &mut [Operand<'_>]) -> Result<()> {
+    if !any(operands, is_span) {
+        return unify(operands, Purpose::Result);
+    }
+    let is_whole_days = |operand: &Operand<'_>| matches!(operand.literal(), Some(ScalarValue::IntervalMonthDayNano(Some(span))) if span.nanoseconds == 0);
+    let keeps_dates = operands.iter().any(is_whole_days);
+    let unit = finest_unit(operands);
+    for operand in operands {
+        match operand.data_type.clone() {
+            Timestamp(_, zone) => operand.cast(&Timestamp(unit, zone)),
+            Duration(_) => operand.cast(&Duration(unit)),
+            Date32 if !keeps_dates => operand.cast(&Timestamp(unit, None)),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Converts a timestamp in seconds or milliseconds to microseconds.
+pub(super) fn refine(operand: &mut Operand<'_>) {
+    if let Timestamp(unit, zone) = operand.data_type.clone() {
+        operand.cast(&Timestamp(unit.max(Microsecond), zone));
     }
 }
 
-impl FunctionRewrite for TemporalCoercion {
-    fn name(&self) -> &str {
-        "temporal_coercion"
+/// Replaces a string literal with its timestamp, in microseconds unless it has more digits.
+pub(super) fn parse_timestamp(operand: &mut Operand<'_>, zone: Option<Arc<str>>) -> Result<()> {
+    let Some(text) = operand.text() else { return Ok(()) };
+    let mut complete = text.trim().to_owned();
+    // Arrow's parser requires seconds.
+    let minute_end = "2025-01-01 00:00".len();
+    if let Some((start, rest)) = complete.split_at_checked(minute_end)
+        && start.as_bytes()[minute_end - 3] == b':'
+        && !rest.starts_with(':')
+    {
+        complete.insert_str(minute_end, ":00");
     }
-
-    fn rewrite(&self, mut expr: Expr, schema: &DFSchema, _: &ConfigOptions) -> Result<Transformed<Expr>> {
-        match &mut expr {
-            Expr::Between(between) => coerce(vec![&mut between.expr, &mut between.low, &mut between.high], schema),
-            Expr::InList(list) => coerce(std::iter::once(&mut *list.expr).chain(&mut list.list).collect(), schema),
-            Expr::Case(case) => {
-                let results = case.when_then_expr.iter_mut().map(|(_, then)| &mut **then);
-                coerce(results.chain(case.else_expr.as_deref_mut()).collect(), schema);
-            }
-            Expr::ScalarFunction(call) if matches!(call.name(), "coalesce" | "greatest" | "least" | "nullif") => {
-                coerce(call.args.iter_mut().collect(), schema);
-            }
-            // Regardless of the frame, because the functions of one window operator must have the same order.
-            Expr::WindowFunction(call) => {
-                call.params.order_by.iter_mut().for_each(|sort| refine(&mut sort.expr, TimeUnit::Microsecond, schema));
-            }
-            Expr::Cast(Cast { expr, field }) | Expr::TryCast(TryCast { expr, field })
-                if matches!(field.data_type(), DataType::Timestamp(_, None))
-                    && matches!(expr.get_type(schema), Ok(DataType::Timestamp(_, Some(zone))) if *zone != *UTC) =>
-            {
-                **expr = to_local_time().call(vec![std::mem::take(&mut **expr)]);
-            }
-            _ => return Ok(Transformed::no(expr)),
-        }
-        Ok(Transformed::yes(expr))
-    }
-}
-
-/// Converts timestamps to microseconds, or to nanoseconds if a column has those, unless all operands have one type.
-fn coerce(mut operands: Vec<&mut Expr>, schema: &DFSchema) {
-    let types: Vec<DataType> = operands.iter().map(|it| it.get_type(schema).unwrap_or(DataType::Null)).collect();
-    let Some(DataType::Timestamp(_, zone)) = types.iter().find(|it| matches!(it, DataType::Timestamp(..))) else {
-        return;
+    let invalid = || plan_datafusion_err!("'{text}' is not a timestamp such as '2025-03-04 09:30:00'");
+    let time = string_to_datetime(&UTC.parse::<Tz>()?, &complete).map_err(|_| invalid())?;
+    let value = if i64::from(time.timestamp_subsec_nanos()) % NANOS_PER_MICRO == 0 {
+        ScalarValue::TimestampMicrosecond(Some(time.timestamp_micros()), zone)
+    } else {
+        let out_of_range = || plan_datafusion_err!("'{text}' is out of range for a timestamp with nanoseconds");
+        ScalarValue::TimestampNanosecond(Some(time.timestamp_nanos_opt().ok_or_else(out_of_range)?), zone)
     };
-    if types.iter().all(|data_type| *data_type == types[0]) {
-        return;
+    operand.replace(value);
+    Ok(())
+}
+
+/// Refuses an interval without a unit, which Arrow would read as months.
+pub(super) fn check_interval(text: Option<&str>) -> Result<()> {
+    match text.filter(|text| text.trim().parse::<f64>().is_ok()) {
+        Some(number) => plan_err!("an interval needs a unit, as in INTERVAL '{number} seconds'"),
+        None => Ok(()),
     }
-    let has_nanoseconds = operands.iter().zip(&types).any(|(operand, data_type)| {
-        matches!(data_type, DataType::Timestamp(TimeUnit::Nanosecond, _)) && operand.any_column_refs()
-    });
-    let unit = if has_nanoseconds { TimeUnit::Nanosecond } else { TimeUnit::Microsecond };
-    for operand in &mut operands {
-        if let Expr::Literal(ScalarValue::Utf8(Some(text)), _) = &mut **operand {
-            // Arrow's parser requires seconds.
-            if text.len() == "2025-01-01 00:00".len() && text.as_bytes()[13] == b':' {
-                text.push_str(":00");
+}
+
+fn finest_unit(operands: &[Operand<'_>]) -> TimeUnit {
+    let has_nanoseconds = |operand: &Operand<'_>| match (&operand.data_type, operand.literal()) {
+        (_, Some(ScalarValue::IntervalMonthDayNano(Some(span)))) => span.nanoseconds % NANOS_PER_MICRO != 0,
+        (Timestamp(unit, _) | Duration(unit), _) => *unit == Nanosecond,
+        _ => false,
+    };
+    if operands.iter().any(has_nanoseconds) { Nanosecond } else { Microsecond }
+}
+
+/// Returns a constant time in nanoseconds. One that is out of their range still compares as earlier or later.
+fn saturated_nanos(operand: &Operand<'_>) -> Option<i64> {
+    match operand.literal()? {
+        ScalarValue::TimestampMicrosecond(Some(micros), _) => Some(micros.saturating_mul(NANOS_PER_MICRO)),
+        ScalarValue::Date32(Some(days)) => Some(i64::from(days).saturating_mul(86_400_000_000_000)),
+        _ => None,
+    }
+}
+
+fn to_durations(operands: &mut [Operand<'_>]) -> Result<()> {
+    for operand in operands.iter_mut().filter(|operand| operand.text().is_some()) {
+        check_interval(operand.text())?;
+        operand.cast(&Interval(IntervalUnit::MonthDayNano));
+    }
+    let is_computed_interval = |it: &Operand<'_>| matches!(it.data_type, Interval(_)) && it.literal().is_none();
+    let unit = if operands.iter().any(is_computed_interval) { Nanosecond } else { finest_unit(operands) };
+    for operand in operands {
+        match operand.data_type {
+            Duration(_) => operand.cast(&Duration(unit)),
+            Interval(_) => {
+                *operand.expr = interval_length(std::mem::take(operand.expr), unit);
+                operand.data_type = Duration(unit);
             }
-            // DataFusion would read nanoseconds, which end in the year 2262.
-            **operand = cast(std::mem::take(&mut **operand), DataType::Timestamp(unit, zone.clone()));
-        } else {
-            refine(operand, unit, schema);
+            _ => {}
         }
     }
-}
-
-fn refine(expr: &mut Expr, unit: TimeUnit, schema: &DFSchema) {
-    if matches!(expr.get_type(schema), Ok(DataType::Timestamp(own, _)) if per_second(own) < per_second(unit)) {
-        let function = RefineTimestamp { unit, signature: Signature::any(1, Volatility::Immutable) };
-        *expr = ScalarUDF::from(function).call(vec![std::mem::take(expr)]);
-    }
-}
-
-fn per_second(unit: TimeUnit) -> i64 {
-    match unit {
-        TimeUnit::Second => 1,
-        TimeUnit::Millisecond => 1_000,
-        TimeUnit::Microsecond => 1_000_000,
-        TimeUnit::Nanosecond => 1_000_000_000,
-    }
-}
-
-/// Casts a timestamp to a finer unit. The optimizer would remove a plain cast by truncating the other operand.
-#[derive(Debug, PartialEq, Eq, Hash)]
-struct RefineTimestamp {
-    unit: TimeUnit,
-    signature: Signature,
-}
-
-impl ScalarUDFImpl for RefineTimestamp {
-    fn name(&self) -> &str {
-        "refine_timestamp"
-    }
-
-    fn signature(&self) -> &Signature {
-        &self.signature
-    }
-
-    fn return_type(&self, types: &[DataType]) -> Result<DataType> {
-        let [DataType::Timestamp(_, zone)] = types else { return plan_err!("expected a timestamp") };
-        Ok(DataType::Timestamp(self.unit, zone.clone()))
-    }
-
-    fn invoke_with_args(&self, call: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        call.args[0].cast_to(call.return_type(), None)
-    }
-
-    /// Turns a comparison with a constant into one of the column itself, which prunes.
-    fn preimage(&self, arguments: &[Expr], constant: &Expr, context: &SimplifyContext) -> Result<PreimageResult> {
-        let ([argument @ Expr::Column(_)], Expr::Literal(constant, _)) = (arguments, constant) else {
-            return Ok(PreimageResult::None);
-        };
-        let (value, fine) = match constant {
-            ScalarValue::TimestampMicrosecond(Some(value), _) => (*value, TimeUnit::Microsecond),
-            ScalarValue::TimestampNanosecond(Some(value), _) => (*value, TimeUnit::Nanosecond),
-            _ => return Ok(PreimageResult::None),
-        };
-        let data_type = context.get_data_type(argument)?;
-        let factor = match data_type {
-            DataType::Timestamp(unit, _) if per_second(unit) < per_second(fine) => per_second(fine) / per_second(unit),
-            _ => return Ok(PreimageResult::None),
-        };
-        // The range excludes its end, and is empty if the constant is between two values of the argument.
-        let end = value.div_euclid(factor) + 1;
-        let start = end - i64::from(value % factor == 0);
-        let bound = |value: i64| ScalarValue::from(value).cast_to(&data_type);
-        let interval = Box::new(Interval::try_new(bound(start)?, bound(end)?)?);
-        Ok(PreimageResult::Range { expr: argument.clone(), interval })
-    }
+    Ok(())
 }

@@ -9,7 +9,7 @@ use streamcast_query::{OutputFormat, QueryRequest};
 
 use crate::support::{Database, TestStream};
 
-const VALUES: &str = r#"SELECT * FROM (VALUES (1, 'a,"b"', 1.5::decimal(4,2), [0.5], 'inf'::double),
+const VALUES: &str = r#"SELECT * FROM (VALUES (1, 'a,"b"', 1.5::decimal(4,2), [0.5::double], 'inf'::double),
     (-20, '', NULL, NULL, 2.0)) AS v (n, s, d, l, f)"#;
 
 #[test]

@@ -5,6 +5,8 @@
 mod arithmetic;
 mod dialect;
 mod formats;
+mod functions;
+mod logic;
 mod pruning;
 mod repetition;
 mod sandbox;

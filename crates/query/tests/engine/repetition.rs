@@ -34,7 +34,7 @@ fn repeating_a_large_value_fails() {
         "SELECT (SELECT l FROM ?), value FROM range(8192)",
         "SELECT first_value(s) OVER (ORDER BY n) FROM skewed",
         "SELECT max(repeat('x', CASE WHEN value = 0 THEN 1000000 ELSE 1 END)) OVER () FROM range(8192)",
-        "SELECT repeat('x', 60000), repeat('y', 60000), value FROM range(8192)",
+        &format!("SELECT '{}', value FROM range(8192)", "x".repeat(60_000)),
     ] {
         let error = database.error(&sql.replace('?', LARGE));
         assert!(matches!(&error, QueryError::ResourceLimit(why) if why.contains("repeat large")), "{sql}: {error:?}");

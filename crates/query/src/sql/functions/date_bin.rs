@@ -37,6 +37,7 @@ impl ScalarUDFImpl for DateBin {
             [_, DataType::Timestamp(unit, zone)] | [_, DataType::Timestamp(unit, zone), _] => {
                 DataType::Timestamp(TimeUnit::Microsecond.max(*unit), zone.clone())
             }
+            [_, DataType::Date32] | [_, DataType::Date32, _] => DataType::Timestamp(TimeUnit::Microsecond, None),
             [_, time] | [_, time, _] if !time.is_numeric() => in_utc(TimeUnit::Microsecond),
             _ => return plan_err!("expected an interval, a timestamp and optionally an origin"),
         };

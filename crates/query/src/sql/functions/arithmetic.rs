@@ -1,0 +1,163 @@
+//! The operators `+`, `-`, `*`, `/` and `%` on numbers.
+//!
+//! They are functions here because DataFusion's own operators wrap on overflow, truncate decimal quotients, and are
+//! simplified by rules that hold only for some types.
+
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, AsArray as _, Datum, new_empty_array};
+use arrow::compute::kernels::numeric;
+use arrow::datatypes::{DECIMAL128_MAX_PRECISION, DataType, Field, FieldRef, Float64Type};
+use arrow::error::ArrowError;
+use datafusion::common::{DFSchema, exec_datafusion_err, plan_err};
+use datafusion::error::{DataFusionError, Result};
+use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr};
+use datafusion::logical_expr::{
+    ColumnarValue, Expr, ExprSchemable as _, Operator, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl,
+    Signature, Volatility,
+};
+use datafusion::physical_expr_common::datum::apply;
+use datafusion::sql::sqlparser::ast::BinaryOperator;
+
+use crate::sql::coercion::digits;
+
+/// A result with more fraction digits has 256 bits, since 128 would leave too few for the whole part.
+pub(crate) const MAX_NARROW_SCALE: i8 = 18;
+
+/// Takes the operands and returns the call that replaces `left op right`, if that is arithmetic on numbers.
+pub(in crate::sql) fn arithmetic(op: Operator, left: &mut Expr, right: &mut Expr, schema: &DFSchema) -> Option<Expr> {
+    let name = match op {
+        Operator::Plus => "add",
+        Operator::Minus => "subtract",
+        Operator::Multiply => "multiply",
+        Operator::Divide => "divide",
+        Operator::Modulo => "remainder",
+        _ => return None,
+    };
+    let types = [left.get_type(schema).ok()?, right.get_type(schema).ok()?];
+    if !types.iter().all(is_number) || types.iter().all(DataType::is_null) {
+        return None;
+    }
+    let function = Arithmetic { name, op, signature: Signature::user_defined(Volatility::Immutable) };
+    Some(ScalarUDF::from(function).call(vec![std::mem::take(left), std::mem::take(right)]))
+}
+
+fn is_number(data_type: &DataType) -> bool {
+    data_type.is_numeric() || data_type.is_null()
+}
+
+/// Plans the operators early, since the planner rejects a product of decimals that needs 256 bits.
+#[derive(Debug)]
+pub(super) struct ArithmeticPlanner;
+
+impl ExprPlanner for ArithmeticPlanner {
+    fn plan_binary_op(&self, mut expr: RawBinaryExpr, schema: &DFSchema) -> Result<PlannerResult<RawBinaryExpr>> {
+        let op = match expr.op {
+            BinaryOperator::Plus => Operator::Plus,
+            BinaryOperator::Minus => Operator::Minus,
+            BinaryOperator::Multiply => Operator::Multiply,
+            BinaryOperator::Divide => Operator::Divide,
+            BinaryOperator::Modulo => Operator::Modulo,
+            _ => return Ok(PlannerResult::Original(expr)),
+        };
+        Ok(match arithmetic(op, &mut expr.left, &mut expr.right, schema) {
+            Some(call) => PlannerResult::Planned(call),
+            None => PlannerResult::Original(expr),
+        })
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Arithmetic {
+    name: &'static str,
+    op: Operator,
+    signature: Signature,
+}
+
+impl Arithmetic {
+    fn compute(&self, left: &dyn Datum, right: &dyn Datum) -> Result<ArrayRef, ArrowError> {
+        let result = match self.op {
+            Operator::Plus => numeric::add(left, right),
+            Operator::Minus => numeric::sub(left, right),
+            Operator::Multiply => numeric::mul(left, right),
+            Operator::Divide => numeric::div(left, right),
+            _ => numeric::rem(left, right),
+        }?;
+        // x86 makes a negative NaN of 0 / 0, which Arrow would sort below all numbers and apart from other NaNs.
+        Ok(match result.as_primitive_opt::<Float64Type>() {
+            Some(floats) if floats.values().iter().fold(false, |found, value| found | value.is_nan()) => {
+                Arc::new(floats.unary::<_, Float64Type>(|value| if value.is_nan() { f64::NAN } else { value }))
+            }
+            _ => result,
+        })
+    }
+
+    /// Returns the types of two exact operands, of which one is a decimal. Each keeps its scale.
+    fn decimal_types(&self, types: [&DataType; 2]) -> Vec<DataType> {
+        let [left, right] = types.map(|data_type| digits(data_type).unwrap_or((1, 0)));
+        let (whole, scale) = match self.op {
+            Operator::Multiply => (left.0 + right.0, left.1 + right.1),
+            _ => (left.0.max(right.0) + 1, left.1.max(right.1)),
+        };
+        let is_wide = types.iter().any(|data_type| matches!(data_type, DataType::Decimal256(..)))
+            || (whole + scale > DECIMAL128_MAX_PRECISION.into() && scale > MAX_NARROW_SCALE.into());
+        let decimal = if is_wide { DataType::Decimal256 } else { DataType::Decimal128 };
+        [left, right].map(|(whole, scale)| decimal((whole + scale) as u8, scale as i8)).into()
+    }
+}
+
+impl ScalarUDFImpl for Arithmetic {
+    fn name(&self) -> &str {
+        self.name
+    }
+
+    fn schema_name(&self, operands: &[Expr]) -> Result<String> {
+        let names: Vec<String> = operands.iter().map(|operand| operand.schema_name().to_string()).collect();
+        Ok(format!("({})", names.join(&format!(" {} ", self.op))))
+    }
+
+    fn signature(&self) -> &Signature {
+        &self.signature
+    }
+
+    fn coerce_types(&self, types: &[DataType]) -> Result<Vec<DataType>> {
+        let has_decimal = types.iter().any(DataType::is_decimal);
+        Ok(match types {
+            [left, right] if !is_number(left) || !is_number(right) => {
+                return plan_err!("cannot compute {left} {} {right}", self.op);
+            }
+            [DataType::Float32, DataType::Float32] => types.to_vec(),
+            _ if types.iter().any(DataType::is_floating) => vec![DataType::Float64; 2],
+            _ if has_decimal && self.op == Operator::Divide => vec![DataType::Float64; 2],
+            [left, right] if has_decimal => self.decimal_types([left, right]),
+            _ => vec![DataType::Int64; 2],
+        })
+    }
+
+    fn return_type(&self, types: &[DataType]) -> Result<DataType> {
+        let [left, right] = [0, 1].map(|index| new_empty_array(&types[index]));
+        Ok(self.compute(&left, &right)?.data_type().clone())
+    }
+
+    fn return_field_from_args(&self, call: ReturnFieldArgs<'_>) -> Result<FieldRef> {
+        let types: Vec<DataType> = call.arg_fields.iter().map(|field| field.data_type().clone()).collect();
+        let is_nullable = call.arg_fields.iter().any(|field| field.is_nullable());
+        Ok(Arc::new(Field::new(self.name, self.return_type(&types)?, is_nullable)))
+    }
+
+    fn is_strict(&self) -> bool {
+        true
+    }
+
+    fn invoke_with_args(&self, call: ScalarFunctionArgs) -> Result<ColumnarValue> {
+        let result = apply(&call.args[0], &call.args[1], |left, right| self.compute(left, right));
+        result.map_err(|error| match error.find_root() {
+            DataFusionError::ArrowError(cause, _) if matches!(**cause, ArrowError::ArithmeticOverflow(_)) => {
+                let advice = if call.return_type().is_integer() { "DECIMAL(38,0) or DOUBLE" } else { "DOUBLE" };
+                let kind = call.return_type();
+                exec_datafusion_err!("overflow: a result of {} exceeds {kind}; cast an operand to {advice}", self.op)
+            }
+            _ => error,
+        })
+    }
+}
