@@ -208,7 +208,8 @@ class Grammar:
     def window(self):
         return self.pick([
             "{summary}{filter} OVER ({partition} ORDER BY {order} {rows_frame})", "{summary}{filter} OVER ({partition} {peer_frame})",
-            "{summary} OVER (w {rows_frame})", "row_number() OVER ({partition} ORDER BY {order})", "row_number() OVER w - rank() OVER (ORDER BY size)",
+            "{summary} OVER (w {rows_frame})", "row_number() OVER ({partition} ORDER BY {order})",
+            "row_number() OVER w - rank() OVER (ORDER BY size)",
             "dense_rank() OVER ({partition} ORDER BY {column}{direction})", "cume_dist() OVER ({partition} ORDER BY time)",
             "ntile({small}) OVER w", "lag({column}, {small}{nulls}) OVER w", "lead({column}, {small}{nulls}) OVER ({partition} ORDER BY {order})",
             "lag(price, 1, 0.25) OVER w", "price - lag(price) OVER ({partition}«¦ ORDER BY litelink_offset»)",
