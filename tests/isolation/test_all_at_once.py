@@ -4,9 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import json
-import re
 from collections import Counter
-from pathlib import Path
 from urllib.parse import quote
 
 import pytest
@@ -14,6 +12,7 @@ import pytest
 from security.auth_fixtures import allow_many_sockets, request, tool
 from support.broker import A, AsyncTestCase, Broker, cancel_all, http, rows, stream
 from support.peer import Closed, Peer, parsed
+from support.slow_subscribers import peak_bytes
 
 MEMORY_LIMIT = 256 << 20
 #: The quotas are low enough to be reached in seconds. The one on feeds is not, so that only their cost limits them.
@@ -182,6 +181,6 @@ class AllAtOnce(AsyncTestCase):
                 await asyncio.sleep(0.1)
             await cancel_all(tasks)
 
-        peak = int(re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{broker.process.pid}/status").read_text())[1]) << 10
+        peak = peak_bytes(broker)
         print(f"peak resident memory {peak >> 20} MiB; {self.exchanged} rows exchanged; {dict(abuser.rounds)}")
         self.assertLessEqual(peak, 1.25 * MEMORY_LIMIT)

@@ -86,7 +86,7 @@ class IngestFormats(unittest.TestCase):
         self.assert_rejected(PLAIN, source, "checksum")
 
     def test_parquet_row_count_mismatch_is_rejected(self):
-        source = as_parquet(pa.table({"a": ["x", "y"]}), use_dictionary=False, write_page_checksum=True)
+        source = as_parquet(pa.table({"a": ["x", "y"]}), use_dictionary=False, write_page_checksum=True, data_page_version="1.0")
         # Thrift bytes of the page's value count and of the file's row count.
         for valid, corrupt in (b"\x1c\x15\x04\x15\x00", b"\x1c\x15\x02\x15\x00"), (b"\x16\x04\x19\x1c\x19", b"\x16\x00\x19\x1c\x19"):
             with self.subTest(valid):
@@ -101,7 +101,7 @@ class IngestFormats(unittest.TestCase):
         latin, lists = documents(b'"\xe9"'), {"a": {"type": "array", "items": TEXT["a"]}}
         for properties, column in (TEXT, latin), (lists, pa.ListArray.from_arrays([0, 2], latin)):
             with self.subTest(properties):
-                self.assert_rejected(properties, as_parquet(pa.table({"a": column})), "UTF8")
+                self.assert_rejected(properties, as_parquet(pa.table({"a": column})), "UTF-8")
 
     def test_data_after_end_of_arrow_stream_is_rejected(self):
         for table in (TABLE, CATEGORIES):

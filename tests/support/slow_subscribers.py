@@ -66,5 +66,7 @@ ONE_SHARD = ["--cores", min(os.sched_getaffinity(0))]
 
 
 def peak_bytes(broker: Broker) -> int:
+    """The broker's peak resident memory without its mapped program, whose size depends on the build profile."""
     status = Path(f"/proc/{broker.process.pid}/status").read_text()
-    return int(status.split("VmHWM:")[1].split()[0]) << 10
+    peak, program = (int(status.split(name)[1].split()[0]) << 10 for name in ("VmHWM:", "RssFile:"))
+    return peak - program

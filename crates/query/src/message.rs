@@ -1,7 +1,5 @@
 //! Turns DataFusion's error texts into one line in the terms of SQL.
 
-use std::sync::LazyLock;
-
 use arrow::datatypes::DataType;
 use regex::{Captures, Regex};
 
@@ -37,6 +35,14 @@ const REWORDINGS: &[(&str, &str)] = &[
     (r"Schema contains duplicate qualified field name (.*)\.[^.]*$", "the table $1 occurs twice; give each an alias"),
     (r"Unsupported ast node in sqltorel: Identifier.*$", "a column in place of a constant"),
     (r"Unsupported ast node(?: in sqltorel:)? |Physical plan does not support logical expression ", ""),
+    (r"Aggregate can not be used as a sliding accumulator .*?: (\w+).*$", "$1 over a frame whose start moves"),
+    (r"^.*\[return_type\] SUM not supported for Null.*$", "sum needs a column or an expression"),
+    (
+        r"^(?:Error during planning: )?invalid digit found in string$",
+        "a position in ORDER BY or GROUP BY must be an integer",
+    ),
+    (r"\bFormat error\b", "the format does not fit the value; a TIMESTAMP has no zone"),
+    (r"( must be an? [A-Z, ]+ or NULL(?: constant)?), got .*$", "$1"),
     (r"^Unsupported (SQL type|CAST)", "$1"),
     (
         r"(?:Execution|Internal|Arrow|Cast|Compute|Parser|Invalid argument|External|Schema) error: |Error during planning: ",
@@ -58,16 +64,14 @@ fn compile(pattern: &str) -> Regex {
     Regex::new(pattern).expect("a valid pattern")
 }
 
-static PATTERNS: LazyLock<Vec<Regex>> = LazyLock::new(|| REWORDINGS.iter().map(|it| compile(it.0)).collect());
-static TYPE_PATTERN: LazyLock<Regex> = LazyLock::new(|| compile(ARROW_TYPE));
-
 /// Returns `message`, which may quote a whole plan, as one short line.
 pub(crate) fn plain_message(message: &str) -> String {
     let mut line = message.split_whitespace().collect::<Vec<_>>().join(" ");
-    for (pattern, (_, replacement)) in PATTERNS.iter().zip(REWORDINGS) {
-        line = pattern.replace_all(&line, *replacement).into_owned();
+    // Patterns that were kept would count against the memory of queries forever.
+    for (pattern, replacement) in REWORDINGS {
+        line = compile(pattern).replace_all(&line, *replacement).into_owned();
     }
     let sql_type =
         |found: &Captures<'_>| found[0].parse::<DataType>().map_or(found[0].to_owned(), |it| sql_type_name(&it));
-    TYPE_PATTERN.replace_all(&line, sql_type).chars().take(MAX_CHARS).collect()
+    compile(ARROW_TYPE).replace_all(&line, sql_type).chars().take(MAX_CHARS).collect()
 }

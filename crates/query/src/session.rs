@@ -179,7 +179,7 @@ async fn start(
     }
     control.checkpoint()?;
     let plan = sql::break_ties(state.optimize(&plan)?)?;
-    let plan = sandbox::add_join_checkpoints(plan, control)?;
+    let plan = sandbox::add_inner_checkpoints(plan, control)?;
     control.finish_planning();
     let physical = state.query_planner().create_physical_plan(&plan, &state).await?;
     execute_stream(sandbox::add_checkpoints(physical, &plan, control)?, state.task_ctx())

@@ -35,8 +35,8 @@ pub fn charge_allocations<R>(reservation: &Arc<BudgetReservation>, work: impl Fn
     work()
 }
 
-/// The system allocator, with the accounting that limits the memory of SQL queries. A program that embeds the broker and
-/// accepts untrusted SQL should make it the `#[global_allocator]`.
+/// The system allocator, with the accounting that limits the memory of SQL queries. As the `#[global_allocator]` of a
+/// program that embeds the broker, it also counts what a query's operators allocate outside their memory pool.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct AccountingAllocator;
 

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The first file makes the Arrow decoder panic. For the second, the decoder returns a multi-line error message.
+/// For the second file, the Arrow decoder returns a multi-line error message.
 #[test]
 fn corrupt_arrow_file_is_reported_on_one_line() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -10,7 +10,7 @@ fn corrupt_arrow_file_is_reported_on_one_line() {
         "l": {"type": ["array", "null"], "items": {"type": "integer"}}}}"#;
     std::fs::write(directory.path().join("s.json"), schema).expect("a file");
     assert!(run(directory.path(), &["create", "a", "--schema", "s.json"]).status.success());
-    for (name, reason) in [("short_null_bitmap", "decoder panicked"), ("corrupt_schema", "while verifying")] {
+    for (name, reason) in [("short_null_bitmap", "null_bit_buffer"), ("corrupt_schema", "while verifying")] {
         let path = format!("{}/tests/fixtures/{name}.arrow", env!("CARGO_MANIFEST_DIR"));
         let err = text(&run(directory.path(), &["ingest", "a", &path]).stderr);
         let ["nothing was loaded", error, help] = err.lines().collect::<Vec<_>>()[..] else { panic!("{err}") };

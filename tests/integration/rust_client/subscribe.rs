@@ -134,6 +134,10 @@ fn row_with_the_key_that_serde_json_reserves_does_not_block_an_inbox() {
     with_broker(async |broker, client| {
         let store = SqliteStore::open(broker.directory.path().join("store.db")).await?;
         let inbox = client.inbox("short", "consumer").open(&store).await?;
+        // A new inbox receives only the rows that are published after it has connected.
+        while !inbox.caught_up() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
         let rows = [json!({"a": {streamcast_proto::json::RESERVED_KEY: "1"}}), json!({"a": 2})];
         client.publisher("short").connect().await?.send_many(&rows).await?;
         assert!(matches!(inbox.recv::<Value>().await, Err(InboxError::Decode { offset: 1, .. })));

@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use cel::common::ast::{EntryExpr, Expr, LiteralValue};
 use cel::objects::{Key, Map};
-use cel::{Context, Env, IdedExpr, Program, Value};
+use cel::{Context, Env, IdedExpr, Value};
 use streamcast_journal::FrameRefusal;
 use streamcast_proto::json::JsonValue;
 use streamcast_proto::{RowBatch, json};
@@ -112,7 +112,7 @@ const INLINE_STEPS: u64 = 64 << 10;
 /// A compiled CEL expression that inserted entries must satisfy.
 #[derive(Debug)]
 pub(crate) struct CelValidator {
-    program: Program,
+    expression: IdedExpr,
     complexity: CelExpressionComplexity,
     patterns: Arc<CompiledRegexes>,
     memory: Arc<ValidatorMemory>,
@@ -155,12 +155,15 @@ impl CelValidator {
         if source.len() > MAX_EXPRESSION_BYTES {
             return Err(invalid(format!("the validator is longer than {MAX_EXPRESSION_BYTES} bytes")));
         }
-        let program = ENVIRONMENT
-            .compile(source)
+        // The parser counts each operand of a chain such as `a + b + c` as a level.
+        let expression = ENVIRONMENT
+            .parser()
+            .max_recursion_depth(MAX_NODES as u16)
+            .parse(source)
             .map_err(|error| invalid(format!("the validator does not compile: {}", truncated(&error))))?;
         let mut analyzer =
             CelExpressionAnalyzer { scope: vec![VARIABLE.to_owned()], ..CelExpressionAnalyzer::default() };
-        analyzer.visit(program.expression(), 0);
+        analyzer.visit(&expression, 0);
         if let Some(problem) = analyzer.problem {
             return Err(invalid(format!("the validator {problem}")));
         }
@@ -182,7 +185,7 @@ impl CelValidator {
             }
         };
         reservation.resize(source.len() + complexity.nodes as usize * NODE_BYTES + pattern::compiled_bytes(&patterns));
-        Ok(Self { program, complexity, patterns: Arc::new(patterns), memory: Arc::clone(memory), reservation })
+        Ok(Self { expression, complexity, patterns: Arc::new(patterns), memory: Arc::clone(memory), reservation })
     }
 
     /// Returns true if validating a body of this size is fast enough to run on the HTTP thread.
@@ -307,7 +310,7 @@ impl CelValidator {
         if !self.complexity.allocates && self.complexity.loop_depth == 0 && row.len() <= SHORT_ROW_BYTES {
             return Ok(self.evaluate(context, entry));
         }
-        let cost = cost::estimate_cost(self.program.expression(), VARIABLE, &entry);
+        let cost = cost::estimate_cost(&self.expression, VARIABLE, &entry);
         if cost.memory_bytes > MAX_MEMORY_BYTES {
             return Ok(Err(format!(
                 "the validator would need more than {} MiB for this entry",
@@ -327,7 +330,7 @@ impl CelValidator {
     fn evaluate(&self, context: &Context<'_, '_>, entry: JsonValue) -> Result<(), String> {
         let mut scope = context.new_inner_scope();
         scope.add_variable_from_value(VARIABLE, value(entry));
-        match self.program.execute(&scope) {
+        match Value::resolve(&self.expression, &scope) {
             Ok(Value::Bool(true)) => Ok(()),
             Ok(Value::Bool(false)) => Err("the validator returned false".to_owned()),
             Ok(_) => Err("the validator did not return a boolean".to_owned()),

@@ -243,6 +243,10 @@ pub enum MaintenanceError {
         /// Underlying I/O error.
         source: std::io::Error,
     },
+    /// Error: the maintenance runtime could not start its thread.
+    #[error("cannot spawn a thread: {0}")]
+    #[diagnostic(code(thread_limit), help("Raise the process limit (`ulimit -u`, TasksMax=, docker --pids-limit)."))]
+    ThreadLimit(std::io::Error),
     /// Error: the stream metadata could not be read or written.
     #[error(transparent)]
     #[diagnostic(transparent)]

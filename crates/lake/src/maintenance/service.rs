@@ -73,9 +73,8 @@ impl TableMaintenanceService {
     /// # Errors
     /// Fails if the catalog cannot be opened or the runtime cannot start.
     pub fn open(root: &Path, journal: &Path, settings: &MaintenanceRuntimeSettings) -> Result<Self, MaintenanceError> {
-        let runtime = runtime::start_runtime(&settings.cores, settings.shares_cores).map_err(|source| {
-            MaintenanceError::Io { action: "start the maintenance runtime for", path: root.to_owned(), source }
-        })?;
+        let runtime =
+            runtime::start_runtime(&settings.cores, settings.shares_cores).map_err(MaintenanceError::ThreadLimit)?;
         let context = Arc::new(SharedMaintenanceResources::open(root, journal, runtime.handle(), settings)?);
         let (stop, _) = watch::channel(false);
         Ok(Self { context, runtime: Some(runtime), stop, tasks: Mutex::default() })

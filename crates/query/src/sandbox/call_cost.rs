@@ -5,7 +5,8 @@
 //! - a constant, as in `encode` or `to_char`;
 //! - the number of arguments, as in `concat_ws`;
 //! - the size of a second argument, as in `replace` or `levenshtein`, or of a regular expression;
-//! - the value of a number, as in `repeat` or `lpad`. Most numbers are not sizes, so this is found out by trial.
+//! - the value of a number, as in `repeat` or `lpad`. Most numbers are not sizes, so this is found out by trial;
+//! - the length of a series.
 
 use arrow::array::{Array as _, ArrayRef, AsArray as _};
 use arrow::compute::{cast, max, min};
@@ -34,6 +35,7 @@ pub(super) struct CallCost {
     /// Indices of the numbers that may determine the size of the result.
     sizes: Vec<usize>,
     regex_size: usize,
+    is_series: bool,
 }
 
 impl CallCost {
@@ -43,8 +45,9 @@ impl CallCost {
         call: &ScalarFunctionArgs,
         control: &QueryControl,
     ) -> Result<Self> {
-        let mut cost = Self { is_variadic, sizes: Vec::new(), regex_size: regex_size(function, call)? };
-        if is_variadic || fixed_bytes(call.return_type()).is_some() {
+        let is_series = matches!(function.name(), "generate_series" | "range") && call.args.len() > 1;
+        let mut cost = Self { is_variadic, sizes: Vec::new(), regex_size: regex_size(function, call)?, is_series };
+        if is_variadic || is_series || fixed_bytes(call.return_type()).is_some() {
             return Ok(cost);
         }
         let numbers: Vec<usize> = (0..call.args.len()).filter(|it| is_number(&call.args[*it].data_type())).collect();
@@ -81,8 +84,42 @@ impl CallCost {
         for index in &self.sizes {
             factor = factor.max(magnitude(&arguments[*index])?);
         }
+        if self.is_series {
+            factor = factor.max(series_length(arguments)?);
+        }
         Ok(bytes.iter().sum::<usize>().saturating_mul(factor))
     }
+}
+
+/// Returns an upper bound of the length of any row's series, from its start, its end and its step.
+fn series_length(arguments: &[ColumnarValue]) -> Result<usize> {
+    const NANOS_PER_DAY: i128 = 86_400_000_000_000;
+    let arrays = ColumnarValue::values_to_arrays(arguments)?;
+    let position = |array: &ArrayRef, row| {
+        let mut value = ScalarValue::try_from_array(array, row)?;
+        if let ScalarValue::Date32(days) = value {
+            return Ok(i128::from(days.unwrap_or(0)) * NANOS_PER_DAY);
+        }
+        if let ScalarValue::IntervalMonthDayNano(step) = value {
+            let step = step.unwrap_or(IntervalMonthDayNano::MAX);
+            let days = [i128::from(step.months) * 28, i128::from(step.days)].map(|days| days * NANOS_PER_DAY);
+            let parts = [days[0], days[1], step.nanoseconds.into()];
+            // Parts with different signs can cancel each other.
+            let is_mixed = parts.iter().any(|part| *part < 0) && parts.iter().any(|part| *part > 0);
+            return Ok(if is_mixed { 1 } else { parts.iter().sum() });
+        }
+        value = value.cast_to(&DataType::Int64)?;
+        i64::try_from(value).map(i128::from)
+    };
+    let mut longest = 0;
+    for row in (0..arrays[0].len())
+        .filter(|row| arrays.iter().all(|array| array.logical_nulls().is_none_or(|nulls| nulls.is_valid(*row))))
+    {
+        let step = arrays.get(2).map_or(Ok(1), |steps| position(steps, row))?;
+        let distance = position(&arrays[1], row)? - position(&arrays[0], row)?;
+        longest = longest.max(distance.checked_div(step).unwrap_or(0));
+    }
+    Ok(usize::try_from(longest).unwrap_or(usize::MAX))
 }
 
 fn values(argument: &ColumnarValue) -> Result<ArrayRef> {
@@ -108,14 +145,11 @@ fn magnitude(argument: &ColumnarValue) -> Result<usize> {
     Ok(extremes.into_iter().flatten().map(|number| number.unsigned_abs() as usize).max().unwrap_or(0))
 }
 
-/// Returns the value of an argument with which a result grows fastest: the largest string or list, or the least step.
+/// Returns the value of an argument with which a result grows fastest: the largest string or list.
 fn sample_value(argument: &ColumnarValue) -> Result<ScalarValue> {
     let array = values(argument)?;
     if is_number(array.data_type()) {
         return ScalarValue::Int64(Some(1)).cast_to(array.data_type());
-    }
-    if matches!((argument, array.data_type()), (ColumnarValue::Array(_), DataType::Interval(_))) {
-        return Ok(ScalarValue::IntervalMonthDayNano(Some(IntervalMonthDayNano::new(0, 0, 1))));
     }
     let sizes = row_bytes(std::slice::from_ref(&array), array.len());
     let row = (0..array.len()).max_by_key(|row| (array.is_valid(*row), sizes[*row])).unwrap_or(0);

@@ -23,14 +23,16 @@ use super::control::QueryControl;
 use super::functions::checkpoint;
 use super::repetition::{Constants, RepeatedValues, RepetitionCheck};
 use super::row_size::expanded_bytes;
+use super::windows::guard_window;
 
-/// Adds a checkpoint to each join condition. A join that rejects all pairs of rows produces no batches.
-pub(crate) fn add_join_checkpoints(plan: LogicalPlan, control: &Arc<QueryControl>) -> Result<LogicalPlan> {
+/// Adds a checkpoint to each window aggregate and join condition. A join that rejects all pairs of rows produces no batches.
+pub(crate) fn add_inner_checkpoints(plan: LogicalPlan, control: &Arc<QueryControl>) -> Result<LogicalPlan> {
     let rewritten = plan.transform_up_with_subqueries(|node| match node {
         LogicalPlan::Join(mut join) => {
             join.filter = join.filter.map(|filter| checkpoint(filter, control));
             Ok(Transformed::yes(LogicalPlan::Join(join)))
         }
+        LogicalPlan::Window(_) => node.map_expressions(|expr| guard_window(expr, control)),
         other => Ok(Transformed::no(other)),
     })?;
     Ok(rewritten.data)

@@ -60,8 +60,9 @@ pub(crate) fn check_syntax_tree(statement: &ast::Statement) -> Result<(), QueryE
 
 #[derive(Default)]
 struct SyntaxTreeLimits {
-    depth: usize,
     relations: usize,
+    /// Value of `relations` at the start of each enclosing expression.
+    expression_starts: Vec<usize>,
     /// Value of `relations` at the start of each enclosing query.
     query_starts: Vec<usize>,
     /// Lower-case names of the common table expressions, by the address of their query.
@@ -115,9 +116,9 @@ impl Visitor for SyntaxTreeLimits {
     }
 
     fn pre_visit_expr(&mut self, expr: &ast::Expr) -> ControlFlow<QueryError> {
-        self.depth += 1;
+        self.expression_starts.push(self.relations);
         match expr {
-            _ if self.depth > MAX_EXPRESSION_DEPTH => {
+            _ if self.expression_starts.len() > MAX_EXPRESSION_DEPTH => {
                 ControlFlow::Break(limit_error("levels in an expression", MAX_EXPRESSION_DEPTH))
             }
             ast::Expr::Cube(sets) if sets.len() > MAX_CUBE_EXPRESSIONS => {
@@ -127,9 +128,11 @@ impl Visitor for SyntaxTreeLimits {
         }
     }
 
-    fn post_visit_expr(&mut self, _: &ast::Expr) -> ControlFlow<QueryError> {
-        self.depth -= 1;
-        ControlFlow::Continue(())
+    fn post_visit_expr(&mut self, expr: &ast::Expr) -> ControlFlow<QueryError> {
+        let start = self.expression_starts.pop().unwrap_or_default();
+        // The optimizer makes two copies of the subquery.
+        let is_copied = matches!(expr, ast::Expr::AnyOp { .. } | ast::Expr::AllOp { .. });
+        self.add_relations(if is_copied { self.relations - start } else { 0 })
     }
 }
 
@@ -166,7 +169,7 @@ fn expanded_nodes(expr: &Expr, column_nodes: &HashMap<String, usize>) -> DataFus
     // The simplifier rewrites these expressions to forms that repeat their operands.
     let nodes = match expr {
         Expr::Column(column) => column_nodes.get(&column.name).copied().unwrap_or(1),
-        Expr::Between(_) | Expr::InList(_) => 1 + sum + 2 * first,
+        Expr::Between(_) | Expr::InList(_) | Expr::SetComparison(_) => 1 + sum + 2 * first,
         Expr::ScalarFunction(function) if function.func.short_circuits() => 1 + 2 * sum,
         Expr::Literal(value, _) if value.data_type().is_string() || value.data_type().is_binary() => {
             1 + value.size() / LITERAL_BYTES_PER_NODE

@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use arrow::datatypes::{DataType, Fields, Metadata, Schema};
 use datafusion::common::tree_node::{Transformed, TreeNode as _};
-use datafusion::common::{Column, DFSchema, ExprSchema as _, NullEquality, plan_err};
+use datafusion::common::{Column, DFSchema, ExprSchema as _, NullEquality, ScalarValue, plan_err};
 use datafusion::config::ConfigOptions;
 use datafusion::datasource::cte_worktable::CteWorkTable;
 use datafusion::datasource::{provider_as_source, source_as_provider};
 use datafusion::error::Result;
+use datafusion::functions_aggregate::expr_fn::{max, min};
+use datafusion::functions_nested::expr_fn::make_array;
 use datafusion::functions_window::expr_fn::row_number;
 use datafusion::logical_expr::expr_rewriter::{NamePreserver, coerce_plan_expr_for_schema};
 use datafusion::logical_expr::utils::merge_schema;
@@ -21,6 +23,8 @@ use datafusion::optimizer::analyzer::type_coercion::coerce_union_schema;
 
 use super::coercion::{Operand, Purpose, unify, unify_exprs};
 use super::expressions::rewrite_expr;
+use super::functions::with_positive_nan;
+use super::ordering::sort_by_value;
 use super::temporal;
 
 #[derive(Debug)]
@@ -78,8 +82,26 @@ fn analyze(plan: LogicalPlan, outer: &DFSchema) -> Result<LogicalPlan> {
             }
             LogicalPlan::Join(join).recompute_schema()
         }
+        LogicalPlan::Sort(mut sort) => {
+            sort_by_value(&mut sort.expr, &schema)?;
+            Ok(LogicalPlan::Sort(sort))
+        }
+        plan @ (LogicalPlan::Aggregate(_) | LogicalPlan::Window(_)) => {
+            // The sum of two infinities can be a negative NaN.
+            let computed = plan.expressions().iter().filter(|expr| is_aggregate(expr)).count();
+            let plan = plan.recompute_schema()?;
+            let mut results = columns(&plan);
+            for result in results.iter_mut().rev().take(computed) {
+                *result = with_positive_nan(std::mem::take(result), plan.schema())?;
+            }
+            project(Arc::new(plan), results).map(Arc::unwrap_or_clone)
+        }
         other => other.recompute_schema(),
     }
+}
+
+fn is_aggregate(expr: &Expr) -> bool {
+    expr.exists(|expr| Ok(matches!(expr, Expr::AggregateFunction(_) | Expr::WindowFunction(_)))).unwrap_or(false)
 }
 
 fn enclose(inner: &DFSchema, outer: &DFSchema) -> DFSchema {
@@ -97,7 +119,12 @@ fn rewrite_node(mut expr: Expr, schema: &DFSchema, outer: &DFSchema) -> Result<E
             }
         }
         Expr::InSubquery(test) => unify_with_subquery(&mut test.expr, &mut test.subquery, schema)?,
-        Expr::SetComparison(test) => unify_with_subquery(&mut test.expr, &mut test.subquery, schema)?,
+        Expr::SetComparison(test) => {
+            unify_with_subquery(&mut test.expr, &mut test.subquery, schema)?;
+            if test.subquery.outer_ref_columns.is_empty() {
+                test.subquery.subquery = Arc::new(extremes(test.subquery.subquery.clone())?);
+            }
+        }
         _ => {}
     }
     Ok(expr)
@@ -134,8 +161,31 @@ fn unify_with_subquery(value: &mut Expr, subquery: &mut Subquery, schema: &DFSch
     Ok(())
 }
 
+/// Reduces the subquery of `ANY` or `ALL`, with which each row is compared, to its least and greatest value and a null
+/// if it has one. Only `= ANY` and `<> ALL` would depend on other values, and they have become `IN`.
+fn extremes(subquery: Arc<LogicalPlan>) -> Result<LogicalPlan> {
+    let value = columns(&subquery).swap_remove(0);
+    let bounds = [min(value.clone()).alias("least"), max(value.clone()).alias("greatest")];
+    let groups = LogicalPlanBuilder::new_from_arc(subquery).aggregate([value.is_null()], bounds)?;
+    let pairs = groups.project([make_array(vec![ident("least"), ident("greatest")]).alias("extreme")])?;
+    pairs.unnest_column("extreme")?.build()
+}
+
+/// Returns the columns of a branch of a union. A string literal stands for itself, since its type is still open.
+fn branch_results(branch: &LogicalPlan) -> Vec<Expr> {
+    let mut results = columns(branch);
+    if let LogicalPlan::Projection(projection) = branch {
+        for (result, expr) in results.iter_mut().zip(&projection.expr) {
+            if let literal @ Expr::Literal(ScalarValue::Utf8(_), _) = expr.clone().unalias() {
+                *result = literal;
+            }
+        }
+    }
+    results
+}
+
 fn unify_union(union: Union) -> Result<LogicalPlan> {
-    let mut results: Vec<Vec<Expr>> = union.inputs.iter().map(|input| columns(input)).collect();
+    let mut results: Vec<Vec<Expr>> = union.inputs.iter().map(|input| branch_results(input)).collect();
     for index in 0..union.schema.fields().len() {
         let operands = results.iter_mut().zip(&union.inputs);
         let operands = operands.map(|(exprs, input)| Operand::new(&mut exprs[index], input.schema()));

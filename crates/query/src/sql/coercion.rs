@@ -89,7 +89,8 @@ pub(super) fn any(operands: &[Operand<'_>], test: impl Fn(&DataType) -> bool) ->
 }
 
 fn unify_numbers(operands: &mut [Operand<'_>], purpose: Purpose) {
-    if purpose == Purpose::Comparison || any(operands, DataType::is_decimal) {
+    let is_number = |it: &Operand<'_>| !it.data_type.is_string() || it.text().and_then(parse_number).is_some();
+    if purpose == Purpose::Comparison || operands.iter().all(is_number) {
         for operand in operands.iter_mut() {
             if let Some(number) = operand.text().and_then(parse_number) {
                 operand.replace(number);
@@ -174,7 +175,27 @@ fn wide_decimal(operands: &[Operand<'_>]) -> Option<DataType> {
 pub(super) fn prefer_floats(operands: &mut [Operand<'_>]) {
     if any(operands, |data_type| contains(data_type, DataType::is_floating)) {
         for operand in operands {
-            operand.cast(&with_doubles(&operand.data_type));
+            operand.cast(&with_decimals_as(&operand.data_type, &DataType::Float64));
+        }
+    }
+}
+
+/// Converts all decimals, also inside lists, to one type.
+pub(super) fn widen_decimals(operands: &mut [Operand<'_>]) {
+    let all = operands.iter().filter_map(|operand| match &operand.data_type {
+        DataType::List(item) => digits(item.data_type()),
+        other => digits(other),
+    });
+    let Some((whole, scale)) = all.reduce(|left, right| (left.0.max(right.0), left.1.max(right.1))) else { return };
+    let is_wide = whole + scale > DECIMAL128_MAX_PRECISION.into();
+    let decimal = if is_wide { DataType::Decimal256 } else { DataType::Decimal128 };
+    let common = decimal((whole + scale).min(DECIMAL256_MAX_PRECISION.into()) as u8, scale as i8);
+    let has_list = any(operands, |it| matches!(it, DataType::List(_)));
+    for operand in operands.iter_mut().filter(|_| has_list) {
+        if operand.data_type.is_decimal()
+            || matches!(&operand.data_type, DataType::List(it) if it.data_type().is_decimal())
+        {
+            operand.cast(&with_decimals_as(&operand.data_type, &common));
         }
     }
 }
@@ -188,13 +209,14 @@ pub(super) fn contains(data_type: &DataType, test: fn(&DataType) -> bool) -> boo
     }
 }
 
-fn with_doubles(data_type: &DataType) -> DataType {
-    let child = |field: &FieldRef| Arc::new(field.as_ref().clone().with_data_type(with_doubles(field.data_type())));
+fn with_decimals_as(data_type: &DataType, target: &DataType) -> DataType {
+    let child =
+        |field: &FieldRef| Arc::new(field.as_ref().clone().with_data_type(with_decimals_as(field.data_type(), target)));
     match data_type {
         DataType::List(item) => DataType::List(child(item)),
         DataType::Map(entries, is_sorted) => DataType::Map(child(entries), *is_sorted),
         DataType::Struct(fields) => DataType::Struct(fields.iter().map(child).collect()),
-        decimal if decimal.is_decimal() => DataType::Float64,
+        decimal if decimal.is_decimal() => target.clone(),
         other => other.clone(),
     }
 }

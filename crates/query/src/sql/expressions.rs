@@ -6,20 +6,26 @@ use arrow::datatypes::{DECIMAL128_MAX_PRECISION, DECIMAL256_MAX_PRECISION, DataT
 use datafusion::common::{DFSchema, ScalarValue, plan_err};
 use datafusion::error::Result;
 use datafusion::functions::datetime::to_local_time;
+use datafusion::functions_aggregate::min_max::{max_udaf, min_udaf};
 use datafusion::logical_expr::expr::{ScalarFunction, WindowFunction};
 use datafusion::logical_expr::type_coercion::binary::type_union_coercion;
 use datafusion::logical_expr::type_coercion::functions::fields_with_udf;
 use datafusion::logical_expr::{
-    BinaryExpr, Cast, Expr, ExprSchemable as _, Operator, TryCast, WindowFrameBound, cast, lit,
+    BinaryExpr, Cast, Expr, ExprSchemable as _, Operator, TryCast, WindowFrameBound, WindowFunctionDefinition, cast,
+    lit,
 };
 
-use super::coercion::{Operand, Purpose, any, contains, prefer_floats, unify, unify_exprs};
-use super::functions::{NAMED_CAST, arithmetic, split_days, unquote_json_operands};
+use super::coercion::{Operand, Purpose, any, contains, prefer_floats, unify, unify_exprs, widen_decimals};
+use super::functions::{
+    NAMED_CAST, arithmetic, exact_double, rolling_quantile, split_days, unquote_json_operands, with_positive_nan,
+};
+use super::ordering::order_by_value;
 use super::temporal;
 use crate::scan::UTC;
 
 pub(super) fn rewrite_expr(mut expr: Expr, schema: &DFSchema) -> Result<Expr> {
-    expr = unquote_json_operands(expr)?;
+    order_by_value(&mut expr, schema)?;
+    expr = unquote_json_operands(expr, schema)?;
     match &mut expr {
         Expr::BinaryExpr(binary) => {
             if let Some(call) = arithmetic(binary.op, &mut binary.left, &mut binary.right, schema) {
@@ -41,6 +47,7 @@ pub(super) fn rewrite_expr(mut expr: Expr, schema: &DFSchema) -> Result<Expr> {
         Expr::Negative(value) if value.get_type(schema)?.is_integer() => {
             return Ok(arithmetic(Operator::Minus, &mut lit(0_i64), value, schema).unwrap_or(expr));
         }
+        Expr::Negative(_) => return with_positive_nan(expr, schema),
         Expr::Between(between) => {
             unify_exprs([&mut *between.expr, &mut between.low, &mut between.high], schema, Purpose::Comparison)?;
         }
@@ -57,12 +64,23 @@ pub(super) fn rewrite_expr(mut expr: Expr, schema: &DFSchema) -> Result<Expr> {
         Expr::ScalarFunction(call) if call.name() == NAMED_CAST => return Ok(call.args.swap_remove(0)),
         Expr::ScalarFunction(call) => {
             check_time_format(call)?;
+            widen_integer(call, schema)?;
             coerce_arguments(call, schema)?;
+            let is_number = |argument: &Expr| argument.get_type(schema).is_ok_and(|it| it.is_numeric());
+            if !call.func.short_circuits() && call.args.first().is_some_and(is_number) {
+                expr = with_positive_nan(expr, schema)?;
+            }
             return normalize_timestamp(expr, schema);
         }
         Expr::AggregateFunction(call) => {
             if call.params.distinct && call.params.order_by.is_empty() {
                 equate_zeros(&mut call.params.args, schema)?;
+            }
+            if let ("percentile_cont", [_, fraction]) = (call.func.name(), &mut call.params.args[..])
+                && call.params.order_by.pop().is_some_and(|key| !key.asc)
+                && let Some(complement) = arithmetic(Operator::Minus, &mut lit(1_i64), fraction, schema)
+            {
+                *fraction = complement;
             }
             coerce_quantile(call.func.name(), &mut call.params.args, schema)?;
         }
@@ -110,6 +128,16 @@ fn rewrite_cast(mut expr: Expr, schema: &DFSchema) -> Result<Expr> {
     Ok(std::mem::take(value))
 }
 
+fn widen_integer(call: &mut ScalarFunction, schema: &DFSchema) -> Result<()> {
+    if let (name @ ("abs" | "floor" | "ceil" | "trunc"), [value, ..]) = (call.func.name(), &mut call.args[..])
+        && value.get_type(schema)?.is_integer()
+    {
+        let integer = std::mem::take(value);
+        *value = if name == "abs" { cast(integer, DataType::Int64) } else { exact_double(integer) };
+    }
+    Ok(())
+}
+
 /// `to_char` would return a PostgreSQL pattern such as `YYYY-MM-DD` as it is.
 fn check_time_format(call: &ScalarFunction) -> Result<()> {
     if let ("to_char", [_, format]) = (call.name(), &call.args[..])
@@ -126,19 +154,28 @@ fn check_time_format(call: &ScalarFunction) -> Result<()> {
 pub(super) fn coerce_arguments(call: &mut ScalarFunction, schema: &DFSchema) -> Result<()> {
     let fields = call.args.iter().map(|argument| Ok(argument.to_field(schema)?.1)).collect::<Result<Vec<_>>>()?;
     let is_date_part = call.name() == "date_part";
+    let is_choice = matches!(call.name(), "coalesce" | "nullif" | "least" | "greatest");
     let operands = call.args.iter_mut().zip(&fields);
     let mut operands: Vec<_> =
         operands.map(|(expr, field)| Operand { expr, data_type: field.data_type().clone() }).collect();
     let Ok(coerced) = fields_with_udf(&fields, &*call.func) else {
-        // The functions on lists find no common type for a decimal and a float.
+        if is_choice {
+            return unify(&mut operands, Purpose::Result);
+        }
+        // The functions on lists find no common type for a decimal and another number.
         prefer_floats(&mut operands);
+        widen_decimals(&mut operands);
         return Ok(());
     };
     let targets: Vec<&DataType> = coerced.iter().map(|field| field.data_type()).collect();
     if targets.len() > 1 && targets.iter().all(|target| *target == targets[0]) {
         // The function chooses among its arguments, or collects them.
         let common = targets[0];
-        if (common.is_numeric() && *common != DataType::Float64) || common.is_temporal() || common.is_nested() {
+        if (common.is_numeric() && *common != DataType::Float64)
+            || common.is_temporal()
+            || common.is_nested()
+            || (is_choice && common.is_string())
+        {
             unify(&mut operands, Purpose::Result)?;
         }
         if common.is_decimal() && any(&operands, DataType::is_string) {
@@ -256,6 +293,18 @@ fn coerce_window(call: &mut WindowFunction, schema: &DFSchema) -> Result<()> {
         {
             value.cast(&common);
         }
+    }
+    if let WindowFunctionDefinition::AggregateUDF(function) = &mut call.fun {
+        *function = match (function.name(), &call.params.args[..]) {
+            // Only these can drop a row from their frame.
+            ("bool_and", _) => min_udaf(),
+            ("bool_or", _) => max_udaf(),
+            ("percentile_cont", [_, fraction]) if fraction.any_column_refs() => {
+                return plan_err!("percentile_cont as a window function needs a constant fraction");
+            }
+            ("median" | "percentile_cont", _) => rolling_quantile(function.clone()),
+            _ => function.clone(),
+        };
     }
     coerce_quantile(call.fun.name(), &mut call.params.args, schema)
 }

@@ -90,11 +90,12 @@ pub(super) fn resolve_names(
     is_aggregate: &dyn Fn(&str) -> bool,
 ) -> Result<(), QueryError> {
     let mut merged = MergedColumns::default();
-    // For `*`, the planner keeps the column of the table whose name sorts first.
-    let lists_one_join = matches!(&select.from[..], [only] if only.joins.len() == 1)
-        && select.projection.iter().any(|item| matches!(item, SelectItem::Wildcard(_)));
+    // In an inner join, the planner finds the name ambiguous in `WHERE`, and for `*` it keeps the column of the table
+    // whose name sorts first.
+    let has_wildcard = select.projection.iter().any(|item| matches!(item, SelectItem::Wildcard(_)));
+    let can_merge = matches!(&select.from[..], [only] if only.joins.len() == 1 || !has_wildcard);
     for table in &mut select.from {
-        if needs_merging(table) || (lists_one_join && is_named_using_join(table)) {
+        if needs_merging(table) || (can_merge && is_named_using_join(table)) {
             merged.rewrite_joins(table)?;
         }
     }
@@ -207,9 +208,15 @@ pub(super) fn needs_merging(table: &mut TableWithJoins) -> bool {
 }
 
 fn is_named_using_join(table: &mut TableWithJoins) -> bool {
-    let join = &mut table.joins[0];
-    matches!(constraint(&mut join.join_operator), Some((JoinConstraint::Using(_), ..)))
-        && table_name(&table.relation).and(table_name(&join.relation)).is_ok()
+    let mut constraints = table.joins.iter_mut().filter_map(|join| constraint(&mut join.join_operator));
+    let has_natural = constraints.any(|(on, ..)| *on == JoinConstraint::Natural);
+    !has_natural
+        && table
+            .joins
+            .iter_mut()
+            .any(|join| matches!(constraint(&mut join.join_operator), Some((JoinConstraint::Using(_), ..))))
+        && table_name(&table.relation).is_ok()
+        && table.joins.iter().all(|join| table_name(&join.relation).is_ok())
 }
 
 fn table_name(table: &TableFactor) -> Result<Ident, QueryError> {

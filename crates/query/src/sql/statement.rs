@@ -37,6 +37,7 @@ impl ParsedStatement {
         let tokens = Tokenizer::new(&StreamDialect, sql).tokenize_with_location();
         let tokens = tokens.map_err(|error| syntax_error(error.into()))?;
         sandbox::check_tokens(&tokens)?;
+        check_numbers(&tokens)?;
         let statement = parse_tokens(tokens.clone())?;
         let kind = match &statement {
             Statement::Query(_) => StatementKind::Query,
@@ -105,6 +106,19 @@ impl ParsedStatement {
         rewrite_syntax(&mut statement, state)?;
         Ok(DataFusionStatement::Statement(Box::new(statement)))
     }
+}
+
+/// Refuses `10k`, which the parser would read as a number and an alias.
+fn check_numbers(tokens: &[TokenWithSpan]) -> Result<(), QueryError> {
+    for [first, second] in tokens.array_windows() {
+        let text = match (&first.token, &second.token) {
+            (Token::Number(..), Token::Word(word)) if word.quote_style.is_none() => format!("{first}{second}"),
+            (Token::Number(_, true), _) => first.to_string(),
+            _ => continue,
+        };
+        return Err(QueryError::Invalid(format!("syntax error: {text:.40} is not a number{}", first.span.start)));
+    }
+    Ok(())
 }
 
 fn read_only_error() -> QueryError {

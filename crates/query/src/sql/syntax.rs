@@ -13,6 +13,7 @@ use datafusion::sql::sqlparser::parser::Parser;
 use super::dialect::StreamDialect;
 use super::functions::NAMED_CAST;
 use super::names::{call, needs_merging, reads_hidden_column, resolve_names, unsupported};
+use super::synonyms::replace_synonym;
 use crate::error::QueryError;
 
 /// A literal with an exponent is exact if it has at most this many digits when it is written out.
@@ -131,6 +132,7 @@ impl VisitorMut for SyntaxRewriter<'_> {
             }
             Expr::Value(value) => {
                 if let Value::Number(text, _) = &mut value.value {
+                    text.retain(|character| character != '_');
                     match exact_number(text) {
                         Some(exact) => *text = exact,
                         None => *expr = double(text),
@@ -139,6 +141,7 @@ impl VisitorMut for SyntaxRewriter<'_> {
             }
             _ => {}
         }
+        replace_synonym(expr, self.state);
         ControlFlow::Continue(())
     }
 }

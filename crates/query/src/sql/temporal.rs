@@ -37,10 +37,16 @@ pub(super) fn unify(operands: &mut [Operand<'_>], purpose: Purpose) -> Result<()
         }
         return Ok(());
     }
+    if any(operands, |it| *it == Date32) && any(operands, DataType::is_numeric) {
+        return plan_err!("a DATE and a number have no common type; write a date as '2025-03-04'");
+    }
     // A date would drop the time of day from the text.
     let has_time_of_day = |operand: &Operand<'_>| operand.text().is_some_and(|text| text.contains(':'));
     let needs_timestamps =
         any(operands, is_timestamp) || (any(operands, |it| *it == Date32) && operands.iter().any(has_time_of_day));
+    if !needs_timestamps && any(operands, |it| *it == Date32) {
+        operands.iter_mut().filter(|operand| operand.text().is_some()).for_each(|operand| operand.cast(&Date32));
+    }
     if !needs_timestamps || operands.iter().all(|operand| operand.data_type == operands[0].data_type) {
         return Ok(());
     }
@@ -66,7 +72,8 @@ pub(super) fn unify(operands: &mut [Operand<'_>], purpose: Purpose) -> Result<()
 /// Prepares the operands of `+` or `-`.
 pub(super) fn coerce_arithmetic(operands: &mut [Operand<'_>]) -> Result<()> {
     if !any(operands, is_span) {
-        return unify(operands, Purpose::Result);
+        // A number is a number of days.
+        return if any(operands, DataType::is_numeric) { Ok(()) } else { unify(operands, Purpose::Result) };
     }
     let is_whole_days = |operand: &Operand<'_>| matches!(operand.literal(), Some(ScalarValue::IntervalMonthDayNano(Some(span))) if span.nanoseconds == 0);
     let keeps_dates = operands.iter().any(is_whole_days);

@@ -3,6 +3,7 @@
 //! The offset becomes the last sort key, in the direction of the key before it, so a descending order is the exact
 //! reverse of the ascending one. The pass runs on the optimized plan and carries the offsets up from the scans.
 
+use std::iter::{once, repeat};
 use std::sync::Arc;
 
 use arrow::datatypes::{DataType, Field, Metadata};
@@ -10,6 +11,7 @@ use datafusion::common::tree_node::{Transformed, TreeNode as _};
 use datafusion::common::{Column, DFSchema, ScalarValue};
 use datafusion::datasource::source_as_provider;
 use datafusion::error::Result;
+use datafusion::functions_aggregate::first_last::first_value;
 use datafusion::functions_window::row_number::row_number_udwf;
 use datafusion::logical_expr::expr::{Sort as SortKey, WindowFunction};
 use datafusion::logical_expr::{
@@ -20,7 +22,7 @@ use datafusion::logical_expr::{
 use crate::scan::{OFFSET_INDEX, StreamTable};
 
 /// Aggregates whose result depends on the order of their rows.
-const ORDERED_AGGREGATES: &[&str] = &["array_agg", "first_value", "last_value", "nth_value", "string_agg"];
+const ORDERED_AGGREGATES: &[&str] = &["array_agg", "first_value", "last_value", "nth_value"];
 
 pub(crate) fn break_ties(plan: LogicalPlan) -> Result<LogicalPlan> {
     let mut offsets = OffsetColumns::default();
@@ -62,17 +64,10 @@ fn order_sort(mut sort: Sort, offsets: &mut OffsetColumns) -> Result<LogicalPlan
 }
 
 fn order_aggregate(mut aggregate: Aggregate, offsets: &mut OffsetColumns) -> Result<LogicalPlan> {
-    let calls = aggregate.aggr_expr.iter().map(|expr| match expr.clone().unalias_nested().data {
-        Expr::AggregateFunction(call) if ORDERED_AGGREGATES.contains(&call.func.name()) => Some(call),
-        _ => None,
-    });
-    let calls: Vec<_> = calls.collect();
-    // The operator sorts its input for `string_agg`, so all of them have the same order.
-    let is_sorted = calls.iter().flatten().any(|it| it.func.name() == "string_agg" && !it.params.order_by.is_empty());
-    for (expr, call) in aggregate.aggr_expr.iter_mut().zip(calls) {
-        if let Some(mut call) = call
+    for expr in &mut aggregate.aggr_expr {
+        if let Expr::AggregateFunction(mut call) = expr.clone().unalias_nested().data
+            && ORDERED_AGGREGATES.contains(&call.func.name())
             && !call.params.distinct
-            && !(is_sorted && call.func.name() == "string_agg" && call.params.order_by.is_empty())
         {
             let tie_break = offsets.tie_break(&mut aggregate.input, &call.params.order_by)?;
             extend_order(&mut call.params.order_by, &tie_break);
@@ -203,6 +198,7 @@ impl OffsetColumns {
             LogicalPlan::TableScan(scan) => return self.expose_scan(scan, plan),
             LogicalPlan::Union(union) => return self.expose_union(union, plan),
             LogicalPlan::Projection(projection) => self.expose_projection(projection, given)?,
+            LogicalPlan::Aggregate(aggregate) => self.expose_distinct(aggregate, given)?,
             LogicalPlan::Sort(sort) if matches!(given, GivenOrder::Missing) => return Ok(sort.expr.clone()),
             LogicalPlan::Sort(sort) => self.expose(&mut sort.input, given)?,
             LogicalPlan::Filter(filter) => self.expose(&mut filter.input, given)?,
@@ -282,27 +278,49 @@ impl OffsetColumns {
         Ok(keys)
     }
 
+    /// A row of `DISTINCT` has the offset of its first copy, and one of `DISTINCT ON` that of the row that was picked.
+    fn expose_distinct(&mut self, aggregate: &mut Aggregate, given: GivenOrder) -> Result<Vec<SortKey>> {
+        let orders = aggregate.aggr_expr.iter().map(|expr| match expr.clone().unalias_nested().data {
+            Expr::AggregateFunction(call) if call.func.name() == "first_value" => Some(call.params.order_by),
+            _ => None,
+        });
+        let Some(mut orders) = orders.collect::<Option<Vec<_>>>() else { return Ok(Vec::new()) };
+        let has_ties = match &aggregate.group_expr[..] {
+            [] | [Expr::GroupingSet(_), ..] => false,
+            [_] => !matches!(given, GivenOrder::By(Some(0))),
+            _ => true,
+        };
+        if !has_ties {
+            return Ok(Vec::new());
+        }
+        let mut keys = self.expose(&mut aggregate.input, given.map(|_| None))?;
+        let order = orders.pop().filter(|order| !order.is_empty()).unwrap_or_else(|| keys.clone());
+        for key in &mut keys {
+            let name = self.next_name();
+            aggregate.aggr_expr.push(first_value(key.expr.clone(), order.clone()).alias(&name));
+            key.expr = Expr::Column(Column::from_name(name));
+        }
+        Ok(keys)
+    }
+
     /// The rows of an earlier branch come first.
     fn expose_union(&mut self, union: &Union, plan: &mut Arc<LogicalPlan>) -> Result<Vec<SortKey>> {
-        let names = [self.next_name(), self.next_name()];
-        let mut has_offsets = false;
+        let mut branches = union.inputs.clone();
+        let keys = branches.iter_mut().map(|branch| self.expose(branch, GivenOrder::By(None)));
+        let keys = keys.collect::<Result<Vec<_>>>()?;
+        let Some(width @ 1..) = keys.iter().map(Vec::len).max() else { return Ok(Vec::new()) };
+        let names: Vec<String> = (0..=width).map(|_| self.next_name()).collect();
         let mut inputs = Vec::new();
-        for (index, original) in union.inputs.iter().enumerate() {
-            let mut input = original.clone();
-            let offset = self.expose(&mut input, GivenOrder::By(None))?.pop().map(|key| key.expr);
-            has_offsets |= offset.is_some();
-            let offset = offset.unwrap_or_else(|| lit(ScalarValue::Int64(None)));
-            let added = [lit(index as i64).alias(&names[0]), offset.alias(&names[1])];
-            let columns = original.schema().columns().into_iter().map(Expr::Column).chain(added);
-            inputs.push(Arc::new(LogicalPlanBuilder::new_from_arc(input).project(columns)?.build()?));
-        }
-        if !has_offsets {
-            return Ok(Vec::new());
+        for (index, (branch, keys)) in branches.into_iter().zip(keys).enumerate() {
+            let keys = keys.into_iter().map(|key| key.expr).chain(repeat(lit(ScalarValue::Int64(None))));
+            let added = once(lit(index as i64)).chain(keys).zip(&names).map(|(key, name)| key.alias(name));
+            let columns = union.inputs[index].schema().columns().into_iter().map(Expr::Column).chain(added);
+            inputs.push(Arc::new(LogicalPlanBuilder::new_from_arc(branch).project(columns)?.build()?));
         }
         let added = names.iter().map(|name| Field::new(name, DataType::Int64, true));
         let schema = union.schema.join(&DFSchema::from_unqualified_fields(added.collect(), Metadata::default())?)?;
         *plan = Arc::new(LogicalPlan::Union(Union { inputs, schema: Arc::new(schema) }));
-        Ok(names.map(|name| Expr::Column(Column::from_name(name)).sort(true, false)).into())
+        Ok(names.into_iter().map(|name| Expr::Column(Column::from_name(name)).sort(true, false)).collect())
     }
 }
 

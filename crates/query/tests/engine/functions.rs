@@ -111,3 +111,22 @@ fn large_numbers_and_values_pass_where_they_multiply_nothing() {
         ("SELECT range(3), array_repeat(7, 2), levenshtein('kitten', 'sitting')", r#""[0,1,2]","[7,7]",3"#),
     ]);
 }
+
+#[test]
+fn nested_aliases_and_quantifiers_do_not_double_a_plan() {
+    let database = database();
+    let nest = |depth, before: &str, after: &str| format!("SELECT {}1{}", before.repeat(depth), after.repeat(depth));
+    database.assert_rows(&[(&nest(40, "pow(", ", 1)"), "1.0")]);
+    for sql in [nest(40, "ifnull(", ", 0)"), nest(10, "1 > ANY (SELECT ", ")")] {
+        let error = database.error(&sql);
+        assert!(matches!(&error, QueryError::Invalid(reason) if reason.contains("too complex")), "{error:?}");
+    }
+}
+
+#[test]
+fn a_series_is_bounded_by_its_length() {
+    for step in ["1 nanosecond", "1 day -23 hours -59 minutes -59.999999 seconds"] {
+        let sql = format!("SELECT generate_series(now(), now() + interval '1 day', interval '{step}')");
+        assert!(matches!(database().error(&sql), QueryError::ResourceLimit(_)), "{sql}");
+    }
+}

@@ -9,7 +9,8 @@ use streamcast_query::{OutputFormat, QueryError, QueryLimits, QueryRequest};
 use crate::support::{Database, TestStream};
 
 /// Queries that do not end, and whose operators never wait for a table.
-const ENDLESS: [&str; 5] = [
+const ENDLESS: [&str; 6] = [
+    "SELECT max(m) FROM (SELECT approx_median(value) OVER (ORDER BY value) + count(*) OVER (ORDER BY value ROWS BETWEEN CURRENT ROW AND UNBOUNDED FOLLOWING) AS m FROM range(4000000))",
     "SELECT max(value) FROM generate_series(1, 9000000000000000000)",
     "WITH RECURSIVE r AS (SELECT 1 AS n UNION ALL SELECT n + 1 FROM r) SELECT max(n) FROM r",
     "SELECT max(a.value + b.value) FROM range(999999) a, range(999999) b",

@@ -4,15 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use arrow::array::{ArrayData, RecordBatch, UInt32Array};
+use arrow::array::{RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::{DataType, FieldRef, Schema, SchemaRef};
-use arrow::error::ArrowError;
 use arrow::ipc::reader::StreamReader;
 use bytes::Bytes;
 use parquet::arrow::ARROW_SCHEMA_META_KEY;
 use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder};
-use parquet::basic::ConvertedType;
 use parquet::errors::Result as ParquetResult;
 use parquet::file::reader::{ChunkReader, Length};
 use streamcast_sys::cgroup_memory_limit;
@@ -65,9 +63,6 @@ pub(super) fn open_parquet(file: ByteCountingFileReader) -> Result<SourceBatches
         CHUNK_ROWS as u64
     };
     let batch_rows = (CHUNK_BYTES / row_bytes_per_group.max().unwrap_or(1).max(1)).clamp(1, max_rows);
-    // Validate UTF-8 here if the file has JSON-typed columns, because version 58 of the parquet crate decodes them as
-    // strings without checking.
-    let has_json = builder.parquet_schema().columns().iter().any(|leaf| leaf.converted_type() == ConvertedType::JSON);
     let mut reader = builder.with_batch_size(batch_rows as usize).build().map_err(InputFileError::unreadable)?;
     let mut rows_read = 0;
     let mut next_batch = move || -> Result<Option<RecordBatch>, String> {
@@ -81,10 +76,6 @@ pub(super) fn open_parquet(file: ByteCountingFileReader) -> Result<SourceBatches
             };
         };
         rows_read += batch.num_rows() as u64;
-        if has_json {
-            let checked = batch.columns().iter().try_for_each(|column| validate_utf8(&column.to_data()));
-            checked.map_err(|error| error.to_string())?;
-        }
         Ok(Some(batch))
     };
     Ok(split_batches(schema, std::iter::from_fn(move || next_batch().transpose())))
@@ -113,14 +104,6 @@ fn restore_durations(metadata: ArrowReaderMetadata) -> Result<ArrowReaderMetadat
     }
     let options = ArrowReaderOptions::new().with_schema(Arc::new(schema));
     ArrowReaderMetadata::try_new(Arc::clone(metadata.metadata()), options).map_err(InputFileError::unreadable)
-}
-
-/// Validates that all strings in the array, at any depth, are UTF-8.
-fn validate_utf8(array: &ArrayData) -> Result<(), ArrowError> {
-    match array.data_type() {
-        DataType::Utf8 => array.validate_values(),
-        _ => array.child_data().iter().try_for_each(validate_utf8),
-    }
 }
 
 /// Opens an Arrow IPC file. One record batch at a time is held in memory.

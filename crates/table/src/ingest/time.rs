@@ -3,10 +3,11 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use arrow::array::timezone::Tz;
 use arrow::array::{Array as _, ArrayRef, AsArray as _, Int64Array};
 use arrow::compute::kernels::cast_utils::string_to_datetime;
 use arrow::datatypes::{DataType, Int64Type, TimeUnit};
-use chrono::Utc;
+use chrono::{DateTime, Offset as _, TimeZone as _, Utc};
 use streamcast_proto::{ColumnDataType, EpochUnit, MAX_DECIMAL_PRECISION, TIMESTAMP_RANGE_MICROS, parse_decimal};
 
 use super::convert::{cast_exact, map_texts};
@@ -46,8 +47,14 @@ impl<'a> TimeConverter<'a> {
                 return self.convert_array(&cast_exact(array, &DataType::Timestamp(TimeUnit::Millisecond, None))?);
             }
             DataType::Timestamp(unit, None) if let Some(IngestTimeZone(zone)) = self.options.time_zone => {
-                let zoned = cast_exact(array, &DataType::Timestamp(*unit, Some(zone.to_string().into())));
-                (zoned.map_err(|_| format!("has a time that is skipped or repeated in {zone}"))?, epoch_unit(*unit))
+                let convert = |value: i64| {
+                    let nanos = from_local(i128::from(value) * nanos_per(epoch_unit(*unit)), zone);
+                    self.convert_nanos(
+                        nanos.ok_or_else(|| format!("has a time that is skipped or repeated in {zone}"))?,
+                    )
+                };
+                let values = cast_exact(array, &DataType::Int64)?;
+                return Ok(Arc::new(values.as_primitive::<Int64Type>().try_unary::<_, Int64Type, _>(convert)?));
             }
             DataType::Timestamp(unit, zone) => {
                 if zone.is_none() && array.null_count() < array.len() {
@@ -113,16 +120,26 @@ pub(super) fn parse_time(text: &str, zone: Option<IngestTimeZone>) -> Option<(i1
     if text.len() == MINUTE_BYTES && text.as_bytes()[MINUTE_BYTES - 3] == b':' {
         return parse_time(&format!("{text}:00"), zone);
     }
-    let time = match zone {
-        Some(IngestTimeZone(zone)) => string_to_datetime(&zone, text).ok()?.to_utc(),
-        None => string_to_datetime(&Utc, text).ok()?,
-    };
     let clock = text.get(DATE_BYTES + 1..).unwrap_or_default();
     let suffix = clock.trim_start_matches(|letter: char| letter.is_ascii_digit() || letter == ':' || letter == '.');
     let fraction = clock[..clock.len() - suffix.len()].split_once('.').map_or("", |(_, digits)| digits);
-    let nanos = i128::from(time.timestamp_subsec_nanos());
-    (fraction.trim_end_matches('0').len() <= 9 && nanos < NANOS_PER_SECOND)
-        .then(|| (i128::from(time.timestamp()) * NANOS_PER_SECOND + nanos, !suffix.is_empty()))
+    let zone = match suffix {
+        "" => zone.map(|IngestTimeZone(zone)| zone),
+        name if name.contains('/') => Some(name.trim_start().parse().ok()?),
+        _ => None,
+    };
+    let time = string_to_datetime(&Utc, if zone.is_some() { &text[..text.len() - suffix.len()] } else { text }).ok()?;
+    let subsecond = i128::from(time.timestamp_subsec_nanos());
+    let nanos = i128::from(time.timestamp()) * NANOS_PER_SECOND + subsecond;
+    let nanos = zone.map_or(Some(nanos), |zone| from_local(nanos, zone))?;
+    (fraction.trim_end_matches('0').len() <= 9 && subsecond < NANOS_PER_SECOND).then_some((nanos, !suffix.is_empty()))
+}
+
+/// Converts a local time to UTC, unless daylight saving time skips or repeats it. Arrow would guess then.
+fn from_local(nanos: i128, zone: Tz) -> Option<i128> {
+    let local = DateTime::from_timestamp_secs(nanos.div_euclid(NANOS_PER_SECOND).try_into().ok()?)?;
+    let offset = zone.offset_from_local_datetime(&local.naive_utc()).single()?;
+    Some(nanos - i128::from(offset.fix().local_minus_utc()) * NANOS_PER_SECOND)
 }
 
 /// Whether text that [`parse_time`] accepts has a time of day.

@@ -62,12 +62,12 @@ pub(crate) struct DeclareStreamRequestDoc {
     /// Maximum number of rows that a replay may reach back; null for no limit.
     #[schema(required = false, default = 100_000, minimum = 0, nullable)]
     max_replay: Option<i64>,
-    /// Backlog and size limits of the stream.
     #[schema(required = false, inline)]
     limits: StreamLimitsOpenApiDoc,
 }
 
 /// Backlog and size limits of one stream.
+/// Backlog and size limits of the stream.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
@@ -166,7 +166,6 @@ pub(crate) struct DeclaredStreamResponseDoc {
     /// Revision of the storage profile when the declaration was accepted.
     profile_revision: String,
     profile: Map<String, Value>,
-    /// Last observed state of the stream.
     #[schema(inline)]
     observed: StreamStatusResponseDoc,
 }

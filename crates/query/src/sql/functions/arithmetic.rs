@@ -7,24 +7,29 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, AsArray as _, Datum, new_empty_array};
 use arrow::compute::kernels::numeric;
-use arrow::datatypes::{DECIMAL128_MAX_PRECISION, DataType, Field, FieldRef, Float64Type};
+use arrow::datatypes::{DECIMAL128_MAX_PRECISION, DataType, Field, FieldRef, Float32Type, Float64Type};
 use arrow::error::ArrowError;
-use datafusion::common::{DFSchema, exec_datafusion_err, plan_err};
+use datafusion::common::{DFSchema, exec_datafusion_err, internal_err, plan_err};
 use datafusion::error::{DataFusionError, Result};
-use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr};
+use datafusion::execution::{FunctionRegistry as _, SessionState};
+use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr, RawScalarExpr};
 use datafusion::logical_expr::{
     ColumnarValue, Expr, ExprSchemable as _, Operator, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl,
-    Signature, Volatility,
+    Signature, Volatility, create_udf, lit,
 };
 use datafusion::physical_expr_common::datum::apply;
 use datafusion::sql::sqlparser::ast::BinaryOperator;
 
+use super::intervals::split_days;
 use crate::sql::coercion::digits;
 
 /// A result with more fraction digits has 256 bits, since 128 would leave too few for the whole part.
 pub(crate) const MAX_NARROW_SCALE: i8 = 18;
 
-/// Takes the operands and returns the call that replaces `left op right`, if that is arithmetic on numbers.
+/// The function that stands for the unary `-` in the syntax tree.
+pub(in crate::sql) const NEGATE: &str = "unary minus";
+
+/// Takes the operands and returns the call that replaces `left op right`, if that is arithmetic on numbers or scales an interval.
 pub(in crate::sql) fn arithmetic(op: Operator, left: &mut Expr, right: &mut Expr, schema: &DFSchema) -> Option<Expr> {
     let name = match op {
         Operator::Plus => "add",
@@ -35,22 +40,58 @@ pub(in crate::sql) fn arithmetic(op: Operator, left: &mut Expr, right: &mut Expr
         _ => return None,
     };
     let types = [left.get_type(schema).ok()?, right.get_type(schema).ok()?];
-    if !types.iter().all(is_number) || types.iter().all(DataType::is_null) {
-        return None;
+    let is_span = |data_type: &DataType| matches!(data_type, DataType::Interval(_) | DataType::Duration(_));
+    let operands = match (op, &types) {
+        (Operator::Multiply | Operator::Divide, [span, factor]) if is_span(span) && is_number(factor) => [left, right],
+        (Operator::Multiply, [factor, span]) if is_span(span) && is_number(factor) => [right, left],
+        _ if types.iter().all(is_number) && !types.iter().all(DataType::is_null) => [left, right],
+        _ => return None,
+    };
+    let [mut left, right] = operands.map(std::mem::take);
+    if types.iter().any(|data_type| matches!(data_type, DataType::Duration(_))) {
+        left = split_days(left);
     }
     let function = Arithmetic { name, op, signature: Signature::user_defined(Volatility::Immutable) };
-    Some(ScalarUDF::from(function).call(vec![std::mem::take(left), std::mem::take(right)]))
+    Some(ScalarUDF::from(function).call(vec![left, right]))
+}
+
+/// Returns a float with one representation of NaN, or any other expression as it is.
+pub(in crate::sql) fn with_positive_nan(mut expr: Expr, schema: &DFSchema) -> Result<Expr> {
+    let mut zero = match expr.get_type(schema)? {
+        _ if matches!(&expr, Expr::ScalarFunction(call) if call.func.inner().is::<Arithmetic>()) => return Ok(expr),
+        DataType::Float32 => lit(-0.0_f32),
+        DataType::Float64 => lit(-0.0_f64),
+        _ => return Ok(expr),
+    };
+    Ok(arithmetic(Operator::Plus, &mut expr, &mut zero, schema).unwrap_or(expr))
 }
 
 fn is_number(data_type: &DataType) -> bool {
     data_type.is_numeric() || data_type.is_null()
 }
 
+pub(super) fn register(state: &mut SessionState) -> Result<()> {
+    let unplanned = Arc::new(|_: &[_]| internal_err!("a negation was not planned"));
+    state.register_udf(Arc::new(create_udf(NEGATE, vec![], DataType::Null, Volatility::Immutable, unplanned)))?;
+    state.register_expr_planner(Arc::new(ArithmeticPlanner))
+}
+
 /// Plans the operators early, since the planner rejects a product of decimals that needs 256 bits.
 #[derive(Debug)]
-pub(super) struct ArithmeticPlanner;
+struct ArithmeticPlanner;
 
 impl ExprPlanner for ArithmeticPlanner {
+    fn plan_scalar(&self, mut call: RawScalarExpr, schema: &DFSchema) -> Result<PlannerResult<RawScalarExpr>> {
+        let (NEGATE, [value]) = (call.func.name(), &mut call.args[..]) else {
+            return Ok(PlannerResult::Original(call));
+        };
+        let product = match value.get_type(schema)? {
+            DataType::Duration(_) => arithmetic(Operator::Multiply, value, &mut lit(-1_i64), schema),
+            _ => None,
+        };
+        Ok(PlannerResult::Planned(product.unwrap_or_else(|| -std::mem::take(value))))
+    }
+
     fn plan_binary_op(&self, mut expr: RawBinaryExpr, schema: &DFSchema) -> Result<PlannerResult<RawBinaryExpr>> {
         let op = match expr.op {
             BinaryOperator::Plus => Operator::Plus,
@@ -84,9 +125,12 @@ impl Arithmetic {
             _ => numeric::rem(left, right),
         }?;
         // x86 makes a negative NaN of 0 / 0, which Arrow would sort below all numbers and apart from other NaNs.
-        Ok(match result.as_primitive_opt::<Float64Type>() {
-            Some(floats) if floats.values().iter().fold(false, |found, value| found | value.is_nan()) => {
+        Ok(match (result.as_primitive_opt::<Float64Type>(), result.as_primitive_opt::<Float32Type>()) {
+            (Some(floats), _) if floats.values().iter().fold(false, |found, value| found | value.is_nan()) => {
                 Arc::new(floats.unary::<_, Float64Type>(|value| if value.is_nan() { f64::NAN } else { value }))
+            }
+            (_, Some(floats)) => {
+                Arc::new(floats.unary::<_, Float32Type>(|value| if value.is_nan() { f32::NAN } else { value }))
             }
             _ => result,
         })
@@ -123,6 +167,10 @@ impl ScalarUDFImpl for Arithmetic {
     fn coerce_types(&self, types: &[DataType]) -> Result<Vec<DataType>> {
         let has_decimal = types.iter().any(DataType::is_decimal);
         Ok(match types {
+            [span @ DataType::Interval(_), factor] if factor.is_integer() && self.op == Operator::Multiply => {
+                vec![span.clone(), DataType::Int64]
+            }
+            [span @ DataType::Interval(_), _] => vec![span.clone(), DataType::Float64],
             [left, right] if !is_number(left) || !is_number(right) => {
                 return plan_err!("cannot compute {left} {} {right}", self.op);
             }

@@ -1,12 +1,16 @@
-//! `power` and `log` on doubles. DataFusion computes them in the type of an integer or decimal argument.
+//! Functions on doubles. DataFusion computes `power` and `log` in the type of an integer or decimal argument.
 
 use std::sync::Arc;
 
-use arrow::datatypes::{DataType, Field, FieldRef};
+use arrow::array::AsArray as _;
+use arrow::datatypes::{DataType, Field, FieldRef, Float64Type, Int64Type};
+use datafusion::common::exec_err;
 use datafusion::error::Result;
 use datafusion::execution::{FunctionRegistry as _, SessionState};
 use datafusion::logical_expr::type_coercion::functions::fields_with_udf;
-use datafusion::logical_expr::{ColumnarValue, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility};
+use datafusion::logical_expr::{
+    ColumnarValue, Expr, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility, cast, create_udf,
+};
 
 pub(super) fn register(state: &mut SessionState) -> Result<()> {
     for name in ["power", "log"] {
@@ -14,6 +18,22 @@ pub(super) fn register(state: &mut SessionState) -> Result<()> {
         state.register_udf(Arc::new(DoubleFunction { inner: state.udf(name)?, signature }.into()))?;
     }
     Ok(())
+}
+
+/// Converts the integer argument of `floor` and the like, which would not return it unchanged unless a double holds it.
+pub(in crate::sql) fn exact_double(integer: Expr) -> Expr {
+    let convert = |arguments: &[ColumnarValue]| {
+        let exact = |integer: i64| match integer as f64 {
+            double if double as i128 == i128::from(integer) => Ok(double),
+            _ => exec_err!("{integer} is not exact as a DOUBLE; omit floor, ceil or trunc, since it is an integer"),
+        };
+        let integers = ColumnarValue::values_to_arrays(arguments)?;
+        let doubles = integers[0].as_primitive::<Int64Type>().try_unary::<_, Float64Type, _>(exact)?;
+        Ok(ColumnarValue::Array(Arc::new(doubles)))
+    };
+    let signature = vec![DataType::Int64];
+    let function = create_udf("exact_double", signature, DataType::Float64, Volatility::Immutable, Arc::new(convert));
+    function.call(vec![cast(integer, DataType::Int64)])
 }
 
 pub(super) fn fields(types: &[DataType]) -> Vec<FieldRef> {

@@ -4,19 +4,22 @@
 //! nowhere, or to a value of another type.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use arrow::array::{
-    Array as _, ArrayRef, AsArray as _, BooleanArray, Float64Array, Int64Array, StringViewArray, StringViewBuilder,
+    Array as _, ArrayRef, AsArray as _, BinaryArray, BooleanArray, Float64Array, Int64Array, StringViewArray,
+    StringViewBuilder,
 };
-use arrow::datatypes::{DataType, Int64Type};
+use arrow::datatypes::{DataType, Field, FieldRef, Int64Type};
 use datafusion::common::tree_node::{Transformed, TreeNode as _};
-use datafusion::common::{DFSchema, exec_err, plan_err};
+use datafusion::common::{DFSchema, ExprSchema as _, exec_err, plan_err};
 use datafusion::error::Result;
 use datafusion::execution::{FunctionRegistry as _, SessionState};
 use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr};
 use datafusion::logical_expr::{
-    ColumnarValue, Expr, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility,
+    ColumnarValue, Expr, ExprSchemable as _, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
+    Volatility, cast,
 };
 use datafusion::sql::sqlparser::ast::BinaryOperator;
 use jiter::{Jiter, Peek};
@@ -35,7 +38,11 @@ enum JsonResult {
     Presence,
     /// The number of members or items.
     Length,
+    SortKey,
 }
+
+/// The key in the metadata of a field that marks it as the result of `->`.
+const JSON_MARK: &str = "json";
 
 pub(super) fn register(state: &mut SessionState) -> Result<()> {
     use JsonResult::{Boolean, Float, Integer, Json, Length, Presence, String, Text};
@@ -54,10 +61,26 @@ fn json_result(expr: &Expr) -> Option<JsonResult> {
     Some(call.func.inner().downcast_ref::<JsonFunction>()?.result)
 }
 
+/// Whether an expression is the result of `->`, directly or as the column of a subquery.
+pub(in crate::sql) fn is_json(expr: &Expr, schema: &DFSchema) -> bool {
+    match expr {
+        Expr::Column(column) => schema.field_from_column(column).is_ok_and(|it| it.metadata().contains_key(JSON_MARK)),
+        Expr::OuterReferenceColumn(field, _) => field.metadata().contains_key(JSON_MARK),
+        Expr::ScalarSubquery(query) => query.subquery.schema().field(0).metadata().contains_key(JSON_MARK),
+        _ => json_result(expr) == Some(JsonResult::Json),
+    }
+}
+
+/// Returns a key by which JSON numbers sort by their value, and before all other JSON values.
+pub(in crate::sql) fn json_sort_key(json: Expr) -> Expr {
+    function(JsonResult::SortKey).call(vec![json])
+}
+
 /// Where the result of `->` is cast, compared or passed on, it stands for its value, as that of `->>` does. A JSON
 /// function reads the whole path at once.
-pub(in crate::sql) fn unquote_json_operands(mut expr: Expr) -> Result<Expr> {
-    if json_result(&expr).is_some()
+pub(in crate::sql) fn unquote_json_operands(mut expr: Expr, schema: &DFSchema) -> Result<Expr> {
+    let mut is_document = json_result(&expr).is_some();
+    if is_document
         && let Expr::ScalarFunction(call) = &mut expr
         && call.args.first().and_then(json_result) == Some(JsonResult::Json)
         && let Expr::ScalarFunction(inner) = call.args.remove(0)
@@ -67,13 +90,12 @@ pub(in crate::sql) fn unquote_json_operands(mut expr: Expr) -> Result<Expr> {
     if matches!(expr, Expr::Alias(_)) {
         return Ok(expr);
     }
-    let unquoted = expr.map_children(|mut operand| {
-        if json_result(&operand) == Some(JsonResult::Json)
-            && let Expr::ScalarFunction(call) = &mut operand
-        {
-            call.func = function(JsonResult::Text);
-        }
-        Ok(Transformed::yes(operand))
+    let unquoted = expr.map_children(|operand| {
+        Ok(Transformed::yes(match operand {
+            _ if std::mem::take(&mut is_document) || !is_json(&operand, schema) => operand,
+            Expr::ScalarFunction(call) => function(JsonResult::Text).call(call.args),
+            _ => function(JsonResult::Text).call(vec![operand]),
+        }))
     })?;
     Ok(unquoted.data)
 }
@@ -82,10 +104,21 @@ pub(in crate::sql) fn unquote_json_operands(mut expr: Expr) -> Result<Expr> {
 struct JsonOperators;
 
 impl ExprPlanner for JsonOperators {
-    fn plan_binary_op(&self, expr: RawBinaryExpr, _: &DFSchema) -> Result<PlannerResult<RawBinaryExpr>> {
+    fn plan_binary_op(&self, mut expr: RawBinaryExpr, schema: &DFSchema) -> Result<PlannerResult<RawBinaryExpr>> {
         let result = match expr.op {
             BinaryOperator::Arrow => JsonResult::Json,
             BinaryOperator::LongArrow => JsonResult::Text,
+            BinaryOperator::Eq | BinaryOperator::NotEq => {
+                // The planner would refuse to compare text with a boolean.
+                let types = [&expr.left, &expr.right].map(|operand| operand.get_type(schema).unwrap_or(DataType::Null));
+                let text = match &types {
+                    [text, DataType::Boolean] if text.is_string() => &mut expr.left,
+                    [DataType::Boolean, text] if text.is_string() => &mut expr.right,
+                    _ => return Ok(PlannerResult::Original(expr)),
+                };
+                *text = cast(std::mem::take(text), DataType::Boolean);
+                return Ok(PlannerResult::Original(expr));
+            }
             _ => return Ok(PlannerResult::Original(expr)),
         };
         Ok(PlannerResult::Planned(function(result).call(vec![expr.left, expr.right])))
@@ -109,6 +142,7 @@ impl ScalarUDFImpl for JsonFunction {
             JsonResult::Boolean => "json_get_bool",
             JsonResult::Presence => "json_contains",
             JsonResult::Length => "json_length",
+            JsonResult::SortKey => "json_sort_key",
         }
     }
 
@@ -134,7 +168,14 @@ impl ScalarUDFImpl for JsonFunction {
             JsonResult::Integer | JsonResult::Length => DataType::Int64,
             JsonResult::Float => DataType::Float64,
             JsonResult::Boolean | JsonResult::Presence => DataType::Boolean,
+            JsonResult::SortKey => DataType::Binary,
         })
+    }
+
+    fn return_field_from_args(&self, _: ReturnFieldArgs<'_>) -> Result<FieldRef> {
+        let mark = (self.result == JsonResult::Json).then(|| (JSON_MARK.to_owned(), String::new()));
+        let field = Field::new(self.name(), self.return_type(&[])?, true);
+        Ok(Arc::new(field.with_metadata(mark.into_iter().collect::<HashMap<_, _>>())))
     }
 
     fn invoke_with_args(&self, call: ScalarFunctionArgs) -> Result<ColumnarValue> {
@@ -150,6 +191,7 @@ impl ScalarUDFImpl for JsonFunction {
             JsonResult::Float => Arc::new(values.map(|value| text(value?)?.parse().ok()).collect::<Float64Array>()),
             JsonResult::Boolean => Arc::new(values.map(|value| text(value?)?.parse().ok()).collect::<BooleanArray>()),
             JsonResult::Length => Arc::new(values.map(|value| length(value?)).collect::<Int64Array>()),
+            JsonResult::SortKey => Arc::new(values.map(|value| sort_key(value?)).collect::<BinaryArray>()),
             JsonResult::Presence => {
                 Arc::new(BooleanArray::new(values.map(|value| value.is_some()).collect(), documents.nulls().cloned()))
             }
@@ -228,6 +270,15 @@ fn text(json: &str) -> Option<Cow<'_, str>> {
         Some(plain) => Some(plain.into()),
         None => (json != "null").then_some(json.into()),
     }
+}
+
+fn sort_key(json: &str) -> Option<Vec<u8>> {
+    let Ok(number) = json.parse::<f64>() else { return Some([&[1], text(json)?.as_bytes()].concat()) };
+    let bits = (number + 0.0).to_bits();
+    let sortable = if number < 0.0 { !bits } else { bits | 1 << 63 };
+    // Several large integers share one double.
+    let excess = json.parse::<i128>().map_or(0, |integer| integer - number as i128);
+    Some([&[0][..], &sortable.to_be_bytes(), &(excess ^ i128::MIN).to_be_bytes()].concat())
 }
 
 fn strings<'a>(values: impl Iterator<Item = Option<Cow<'a, str>>>) -> ArrayRef {

@@ -9,30 +9,15 @@ mod intervals;
 mod json;
 mod moments;
 mod named_cast;
+mod quantiles;
+mod registry;
 mod sum;
 
-use std::sync::Arc;
-
-use datafusion::error::Result;
-use datafusion::execution::{FunctionRegistry as _, SessionState};
-
 pub(crate) use arithmetic::MAX_NARROW_SCALE;
-pub(super) use arithmetic::arithmetic;
+pub(super) use arithmetic::{NEGATE, arithmetic, with_positive_nan};
+pub(super) use doubles::exact_double;
 pub(super) use intervals::{interval_length, split_days};
-pub(super) use json::unquote_json_operands;
+pub(super) use json::{is_json, json_sort_key, unquote_json_operands};
 pub(super) use named_cast::NAMED_CAST;
-
-pub(crate) fn register_functions(state: &mut SessionState) -> Result<()> {
-    // These produce Arrow types that the dialect has no rules for.
-    state.deregister_udf("arrow_cast")?;
-    state.deregister_udf("arrow_try_cast")?;
-    state.register_udf(Arc::new(date_bin::DateBin::new().into()))?;
-    state.register_udf(Arc::new(date_trunc::DateTrunc::new().into()))?;
-    state.register_udf(Arc::new(named_cast::NamedCast::new().into()))?;
-    super::names::register(state)?;
-    state.register_expr_planner(Arc::new(arithmetic::ArithmeticPlanner))?;
-    state.register_expr_planner(Arc::new(super::planner::ArgumentPlanner))?;
-    doubles::register(state)?;
-    json::register(state)?;
-    aggregates::register(state)
-}
+pub(super) use quantiles::rolling_quantile;
+pub(crate) use registry::register_functions;

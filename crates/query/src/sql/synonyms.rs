@@ -1,0 +1,100 @@
+//! Replaces an expression with a synonym, where DataFusion refuses or mishandles only one of the two.
+
+use datafusion::execution::SessionState;
+use datafusion::sql::sqlparser::ast::helpers::attached_token::AttachedToken;
+use datafusion::sql::sqlparser::ast::{
+    AccessExpr, BinaryOperator, CaseWhen, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, Ident,
+    Interval, NullTreatment, Subscript, UnaryOperator, Value,
+};
+
+use super::functions::NEGATE;
+use super::names::call;
+
+fn take(expr: &mut Expr) -> Expr {
+    std::mem::replace(expr, Expr::value(Value::Null))
+}
+
+pub(super) fn replace_synonym(expr: &mut Expr, state: &SessionState) {
+    match expr {
+        Expr::Function(function) => {
+            if let Some(replacement) = replace_function(function, state) {
+                *expr = replacement;
+            }
+        }
+        // Only `IN` becomes a hash join.
+        Expr::AnyOp { left, compare_op: op @ BinaryOperator::Eq, right, .. }
+        | Expr::AllOp { left, compare_op: op @ BinaryOperator::NotEq, right } => {
+            if let Expr::Subquery(subquery) = &**right {
+                let negated = *op == BinaryOperator::NotEq;
+                *expr = Expr::InSubquery { expr: Box::new(take(left)), subquery: subquery.clone(), negated };
+            }
+        }
+        // The planner does not negate the unsigned result of `rank`.
+        Expr::UnaryOp { op: UnaryOperator::Minus, expr: value }
+            if !matches!(**value, Expr::Value(_) | Expr::Interval(_)) =>
+        {
+            *expr = call(NEGATE, [take(value)]);
+        }
+        // In a frame, the planner takes `INTERVAL '5' MINUTE` but not `INTERVAL 5 MINUTE`.
+        Expr::Interval(Interval { value, leading_field: Some(_), .. }) => {
+            if let Expr::Value(literal) = &mut **value
+                && let Value::Number(number, _) = &literal.value
+            {
+                literal.value = Value::SingleQuotedString(number.clone());
+            }
+        }
+        Expr::AtTimeZone { time_zone, .. } => {
+            if let Expr::Value(literal) = &mut **time_zone
+                && let Value::SingleQuotedString(zone) = &mut literal.value
+                && zone.eq_ignore_ascii_case("utc")
+            {
+                zone.make_ascii_uppercase();
+            }
+        }
+        // `levels[1].price` is `levels[1]['price']`.
+        Expr::CompoundFieldAccess { access_chain, .. } => {
+            for access in access_chain.iter_mut().skip_while(|access| matches!(access, AccessExpr::Dot(_))) {
+                if let AccessExpr::Dot(Expr::Identifier(name)) = access {
+                    let index = Expr::value(Value::SingleQuotedString(name.value.clone()));
+                    *access = AccessExpr::Subscript(Subscript::Index { index });
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+fn replace_function(function: &mut Function, state: &SessionState) -> Option<Expr> {
+    let name = function.name.to_string().trim_matches('"').to_ascii_lowercase();
+    let FunctionArguments::List(list) = &mut function.args else { return None };
+    let arguments = list.args.iter_mut().map(|argument| match argument {
+        FunctionArg::Unnamed(FunctionArgExpr::Expr(expr)) => Some(expr),
+        _ => None,
+    });
+    let mut arguments = arguments.collect::<Option<Vec<_>>>().unwrap_or_default();
+    let name = match (name.as_str(), &mut arguments[..]) {
+        ("ifnull" | "nvl", [_, _]) => "coalesce",
+        ("nvl2", [value, present, absent]) => {
+            return Some(Expr::Case {
+                case_token: AttachedToken::empty(),
+                end_token: AttachedToken::empty(),
+                operand: None,
+                conditions: vec![CaseWhen { condition: Expr::IsNotNull(Box::new(take(value))), result: take(present) }],
+                else_result: Some(Box::new(take(absent))),
+            });
+        }
+        // All calls of `string_agg` in one query would have to share their order.
+        ("string_agg", [_, separator]) if function.over.is_none() => {
+            let separator = take(separator);
+            list.args.pop();
+            function.name = Ident::new("array_agg").into();
+            function.null_treatment = Some(NullTreatment::IgnoreNulls);
+            return Some(call("array_to_string", [Expr::Function(function.clone()), separator]));
+        }
+        ("sign", _) => "signum",
+        // The planner labels a call by an alias with its text, which doubles with each level of nesting.
+        _ => state.scalar_functions().get(&name)?.name(),
+    };
+    function.name = Ident::with_quote('"', name).into();
+    None
+}
