@@ -82,7 +82,7 @@ class Sql(Page):
     def test_oversized_result_and_cancellation(self):
         many = "FROM " + ", ".join(f"ticks t{number}" for number in range(14))
         with self.page("/sql", strict=False) as page:
-            self.run_query(page, f"SELECT repeat('x', 1000) || t0.symbol AS text {many}")
+            self.run_query(page, "SELECT repeat('x', 1000) || value AS text FROM range(100000000)")
             expect(page.locator("#sql-status")).to_contain_text("too large")
             self.run_query(page, f"SELECT sum(t0.price + t13.price) {many}")
             page.locator("#sql-cancel").click()

@@ -2,7 +2,7 @@
 
 use streamcast_api::{AdminError, AdminErrorKind, BatchApiError, StreamRegistryError};
 use streamcast_journal::JournalError;
-use streamcast_lake::LifecycleError;
+use streamcast_lake::{LifecycleError, MaintenanceError};
 
 use crate::broker::NodeError;
 use crate::broker::error::BrokerError;
@@ -89,7 +89,9 @@ pub(crate) fn lifecycle_error(error: impl Into<LifecycleError>) -> AdminError {
     let error = error.into();
     let kind = match &error {
         LifecycleError::StreamNotFound { .. } => AdminErrorKind::NotFound,
-        LifecycleError::RowCountMismatch { .. } | LifecycleError::TaskFailed { .. } => AdminErrorKind::Failed,
+        LifecycleError::RowCountMismatch { .. }
+        | LifecycleError::TaskFailed { .. }
+        | LifecycleError::Maintenance(MaintenanceError::ThreadLimit(_)) => AdminErrorKind::Failed,
         LifecycleError::Retired { .. }
         | LifecycleError::NothingToFlush { .. }
         | LifecycleError::NotRetired { .. }

@@ -73,9 +73,9 @@ pub(crate) const MAX_VALIDATING: usize = MAX_PARSING / 2;
 /// Time limit for running the validator over one batch or publish frame.
 pub(crate) const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Stack size of threads that compile or run validators. The longest allowed operator chain needs up to 1.4 MB on
-/// x86-64.
-pub(crate) const VALIDATOR_STACK_BYTES: usize = 4 << 20;
+/// Stack size of threads that compile or run validators. Only the deepest nesting that the parser allows uses much
+/// of it.
+pub(crate) const VALIDATOR_STACK_BYTES: usize = 32 << 20;
 
 /// Maximum number of erasure bodies larger than [`INLINE_BODY_BYTES`] that are parsed at once.
 pub(crate) const MAX_LARGE_ERASURES: usize = 2;

@@ -15,8 +15,8 @@ use datafusion::functions_window::expr_fn::row_number;
 use datafusion::logical_expr::expr_rewriter::{NamePreserver, coerce_plan_expr_for_schema};
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{
-    Expr, ExprFunctionExt as _, ExprSchemable as _, Join, LogicalPlan, LogicalPlanBuilder, RecursiveQuery, Subquery,
-    Union, Values, ident,
+    Aggregate, Expr, ExprFunctionExt as _, ExprSchemable as _, Join, LogicalPlan, LogicalPlanBuilder, RecursiveQuery,
+    Subquery, Union, Values, ident,
 };
 use datafusion::optimizer::AnalyzerRule;
 use datafusion::optimizer::analyzer::type_coercion::coerce_union_schema;
@@ -139,11 +139,14 @@ fn project(plan: Arc<LogicalPlan>, exprs: Vec<Expr>) -> Result<Arc<LogicalPlan>>
     if exprs.iter().all(|expr| matches!(expr, Expr::Column(_))) {
         return Ok(plan);
     }
-    let names = plan.schema().columns().into_iter();
-    let exprs = exprs.into_iter().zip(names).map(|(expr, Column { relation, name, .. })| match expr {
-        Expr::Column(_) => expr,
-        _ => expr.alias_qualified(relation, name),
-    });
+    let named = exprs.into_iter().zip(plan.schema().columns());
+    // A later rule hides this column of an aggregate.
+    let exprs = named.filter(|(_, column)| column.name != Aggregate::INTERNAL_GROUPING_ID).map(
+        |(expr, Column { relation, name, .. })| match expr {
+            Expr::Column(_) => expr,
+            _ => expr.alias_qualified(relation, name),
+        },
+    );
     Ok(Arc::new(LogicalPlanBuilder::new_from_arc(plan).project(exprs)?.build()?))
 }
 
