@@ -1,4 +1,4 @@
-//! Brings pattern matching under the [guard](super::functions). Matching a text takes up to its length times the size
+//! Applies the [guard](super::functions) to pattern matching. Matching a text takes up to its length times the size
 //! of the pattern, with all counted repetitions written out.
 
 use arrow::array::RecordBatch;

@@ -173,14 +173,19 @@ impl ExecutionPlan for StreamScanExec {
         Ok(self)
     }
 
-    /// The row count is only an estimate for ordering joins: files may contain erased and expired rows.
+    /// The counts are only estimates for ordering joins: files may contain erased and expired rows.
     fn partition_statistics(&self, partition: Option<usize>) -> Result<Arc<Statistics>> {
         let rows = self.units.iter().map(|unit| match self.table.data_file(unit) {
             Some(file) => file.rows as usize / unit.part.1,
             None => unit.offsets.end.abs_diff(unit.offsets.start).min(u32::MAX.into()) as usize,
         });
         let rows = rows.sum::<usize>() / partition.map_or(1, |_| self.partitions());
-        Ok(Arc::new(Statistics::new_unknown(&self.projection.schema).with_num_rows(Precision::Inexact(rows))))
+        let mut statistics = Statistics::new_unknown(&self.projection.schema).with_num_rows(Precision::Inexact(rows));
+        for column in &mut statistics.column_statistics {
+            // This guess makes a join build its hash table from the groups of a stream, and not from the stream.
+            column.distinct_count = Precision::Inexact(rows.isqrt().max(1));
+        }
+        Ok(Arc::new(statistics))
     }
 
     fn handle_child_pushdown_result(

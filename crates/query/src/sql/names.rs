@@ -330,7 +330,7 @@ fn binary(left: Expr, op: BinaryOperator, right: Expr) -> Expr {
     Expr::BinaryOp { left: Box::new(left), op, right: Box::new(right) }
 }
 
-/// Where the visitor is.
+/// The visitor's position in a clause.
 #[derive(Default)]
 struct Depth {
     subqueries: usize,

@@ -107,7 +107,7 @@ impl VisitorMut for SyntaxRewriter<'_> {
                 true => "this join with USING in parentheses; make it a subquery",
                 false => return ControlFlow::Continue(()),
             },
-            // Without a table name, a subquery's columns could not be told from the aliases of the outer query.
+            // Without a table name, a subquery's columns could not be distinguished from the aliases of the outer query.
             TableFactor::Derived { alias: alias @ None, .. } => {
                 self.unnamed_tables += 1;
                 let name = Ident::with_quote('"', format!("subquery {}", self.unnamed_tables));

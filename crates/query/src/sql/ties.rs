@@ -78,7 +78,7 @@ fn order_aggregate(mut aggregate: Aggregate, offsets: &mut OffsetColumns) -> Res
     LogicalPlan::Aggregate(aggregate).recompute_schema()
 }
 
-/// How a window function depends on the order among the rows that tie.
+/// The way in which a window function depends on the order among the rows that tie.
 #[derive(PartialEq)]
 enum TieDependence {
     None,

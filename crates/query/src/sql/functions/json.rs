@@ -76,7 +76,7 @@ pub(in crate::sql) fn json_sort_key(json: Expr) -> Expr {
     function(JsonResult::SortKey).call(vec![json])
 }
 
-/// Where the result of `->` is cast, compared or passed on, it stands for its value, as that of `->>` does. A JSON
+/// Replaces an operand that is the result of `->` with its value, which is the result of `->>`. A JSON
 /// function reads the whole path at once.
 pub(in crate::sql) fn unquote_json_operands(mut expr: Expr, schema: &DFSchema) -> Result<Expr> {
     let mut is_document = json_result(&expr).is_some();
