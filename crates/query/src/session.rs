@@ -156,7 +156,7 @@ async fn start(
     analyzer_rules.push(Arc::new(GuardCalls(control.clone())));
     let mut state = SessionStateBuilder::new_from_existing(state)
         .with_analyzer_rules(analyzer_rules)
-        .with_optimizer_rules(sql::logical_rules(is_optimized))
+        .with_optimizer_rules(sandbox::add_optimizer_checkpoints(sql::logical_rules(is_optimized), control))
         .with_physical_optimizer_rules(sql::physical_rules(is_optimized))
         .build();
     state.mark_start_execution();

@@ -12,6 +12,7 @@ use datafusion::error::Result;
 use datafusion::execution::memory_pool::MemoryConsumer;
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::logical_expr::LogicalPlan;
+use datafusion::optimizer::{OptimizerConfig, OptimizerRule};
 use datafusion::physical_plan::coop::make_cooperative;
 use datafusion::physical_plan::execution_plan::replace_children_if_necessary;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
@@ -24,6 +25,27 @@ use super::functions::checkpoint;
 use super::repetition::{Constants, RepeatedValues, RepetitionCheck};
 use super::row_size::expanded_bytes;
 use super::windows::guard_window;
+
+/// Puts a checkpoint before each of the optimizer's rules.
+pub(crate) fn add_optimizer_checkpoints(rules: Vec<SharedRule>, control: &Arc<QueryControl>) -> Vec<SharedRule> {
+    let checkpoint: SharedRule = Arc::new(CheckpointRule(control.clone()));
+    rules.into_iter().flat_map(|rule| [checkpoint.clone(), rule]).collect()
+}
+
+type SharedRule = Arc<dyn OptimizerRule + Send + Sync>;
+
+#[derive(Debug)]
+struct CheckpointRule(Arc<QueryControl>);
+
+impl OptimizerRule for CheckpointRule {
+    fn name(&self) -> &str {
+        "checkpoint"
+    }
+
+    fn rewrite(&self, plan: LogicalPlan, _: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+        self.0.checkpoint().map(|()| Transformed::no(plan))
+    }
+}
 
 /// Adds a checkpoint to each window aggregate and join condition. A join that rejects all pairs of rows produces no batches.
 pub(crate) fn add_inner_checkpoints(plan: LogicalPlan, control: &Arc<QueryControl>) -> Result<LogicalPlan> {

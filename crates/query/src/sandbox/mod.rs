@@ -14,7 +14,7 @@ mod repetition;
 mod row_size;
 mod windows;
 
-pub(crate) use checkpoint::{add_checkpoints, add_inner_checkpoints};
+pub(crate) use checkpoint::{add_checkpoints, add_inner_checkpoints, add_optimizer_checkpoints};
 pub(crate) use complexity::{check_length, check_plan, check_syntax_tree, check_tokens};
 pub(crate) use control::{CancellationToken, QueryControl};
 pub(crate) use functions::{GuardCalls, guard_calls};

@@ -17,7 +17,8 @@ use datafusion::logical_expr::{
 
 use super::coercion::{Operand, Purpose, any, contains, prefer_floats, unify, unify_exprs, widen_decimals};
 use super::functions::{
-    NAMED_CAST, arithmetic, exact_double, rolling_quantile, split_days, unquote_json_operands, with_positive_nan,
+    NAMED_CAST, arithmetic, exact_double, rolling_quantile, shorten_name, split_days, unquote_json_operands,
+    with_positive_nan,
 };
 use super::ordering::order_by_value;
 use super::temporal;
@@ -63,6 +64,7 @@ pub(super) fn rewrite_expr(mut expr: Expr, schema: &DFSchema) -> Result<Expr> {
         Expr::Cast(_) | Expr::TryCast(_) => return rewrite_cast(expr, schema),
         Expr::ScalarFunction(call) if call.name() == NAMED_CAST => return Ok(call.args.swap_remove(0)),
         Expr::ScalarFunction(call) => {
+            shorten_name(call)?;
             check_time_format(call)?;
             widen_integer(call, schema)?;
             coerce_arguments(call, schema)?;

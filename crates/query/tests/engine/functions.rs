@@ -130,3 +130,10 @@ fn a_series_is_bounded_by_its_length() {
         assert!(matches!(database().error(&sql), QueryError::ResourceLimit(_)), "{sql}");
     }
 }
+
+#[test]
+fn long_sums_keep_their_own_values() {
+    let sum = |last| format!("{}{last}", "value + ".repeat(60));
+    let sql = format!("SELECT {}, {} FROM range(3) WHERE {} > 60 GROUP BY 1, 2 ORDER BY 1", sum(1), sum(2), sum(0));
+    database().assert_rows(&[(&sql, "121,122")]);
+}

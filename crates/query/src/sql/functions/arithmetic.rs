@@ -3,6 +3,7 @@
 //! They are functions here because DataFusion's own operators wrap on overflow, truncate decimal quotients, and are
 //! simplified by rules that hold only for some types.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, AsArray as _, Datum, new_empty_array};
@@ -12,6 +13,7 @@ use arrow::error::ArrowError;
 use datafusion::common::{DFSchema, exec_datafusion_err, internal_err, plan_err};
 use datafusion::error::{DataFusionError, Result};
 use datafusion::execution::{FunctionRegistry as _, SessionState};
+use datafusion::logical_expr::expr::ScalarFunction;
 use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr, RawScalarExpr};
 use datafusion::logical_expr::{
     ColumnarValue, Expr, ExprSchemable as _, Operator, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl,
@@ -51,7 +53,7 @@ pub(in crate::sql) fn arithmetic(op: Operator, left: &mut Expr, right: &mut Expr
     if types.iter().any(|data_type| matches!(data_type, DataType::Duration(_))) {
         left = split_days(left);
     }
-    let function = Arithmetic { name, op, signature: Signature::user_defined(Volatility::Immutable) };
+    let function = Arithmetic { name, op, digest: None, signature: Signature::user_defined(Volatility::Immutable) };
     Some(ScalarUDF::from(function).call(vec![left, right]))
 }
 
@@ -64,6 +66,20 @@ pub(in crate::sql) fn with_positive_nan(mut expr: Expr, schema: &DFSchema) -> Re
         _ => return Ok(expr),
     };
     Ok(arithmetic(Operator::Plus, &mut expr, &mut zero, schema).unwrap_or(expr))
+}
+
+/// Replaces a long name of an arithmetic call with its hash. DataFusion spells out the name of every nested call whenever
+/// it needs a type, which would take cubic time for a sum of many terms.
+pub(in crate::sql) fn shorten_name(call: &mut ScalarFunction) -> Result<()> {
+    const MAX_NAME_BYTES: usize = 200;
+    if let Some(function) = call.func.inner().downcast_ref::<Arithmetic>()
+        && let name = function.schema_name(&call.args)?
+        && name.len() > MAX_NAME_BYTES
+    {
+        let digest = Some(BuildHasherDefault::<DefaultHasher>::new().hash_one(name));
+        call.func = Arc::new(Arithmetic { digest, ..function.clone() }.into());
+    }
+    Ok(())
 }
 
 fn is_number(data_type: &DataType) -> bool {
@@ -108,10 +124,12 @@ impl ExprPlanner for ArithmeticPlanner {
     }
 }
 
-#[derive(Debug, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Arithmetic {
     name: &'static str,
     op: Operator,
+    /// The hash that [replaces](shorten_name) a long name.
+    digest: Option<u64>,
     signature: Signature,
 }
 
@@ -156,6 +174,9 @@ impl ScalarUDFImpl for Arithmetic {
     }
 
     fn schema_name(&self, operands: &[Expr]) -> Result<String> {
+        if let Some(digest) = self.digest {
+            return Ok(format!("#{digest:x}"));
+        }
         let names: Vec<String> = operands.iter().map(|operand| operand.schema_name().to_string()).collect();
         Ok(format!("({})", names.join(&format!(" {} ", self.op))))
     }

@@ -14,7 +14,7 @@ mod registry;
 mod sum;
 
 pub(crate) use arithmetic::MAX_NARROW_SCALE;
-pub(super) use arithmetic::{NEGATE, arithmetic, with_positive_nan};
+pub(super) use arithmetic::{NEGATE, arithmetic, shorten_name, with_positive_nan};
 pub(super) use doubles::exact_double;
 pub(super) use intervals::{interval_length, split_days};
 pub(super) use json::{is_json, json_sort_key, unquote_json_operands};
