@@ -179,7 +179,7 @@ class BatchLimitTests(ApiCase):
     async def test_longest_validator_expressions_do_not_overflow_stack(self):
         with mock.patch.dict(os.environ, RUST_MIN_STACK="1000000"):
             await self.change_journal("")
-        for source in "1" + "<1" * 2047, "(" * 2000 + "1" + ")" * 2000, "[" * 510 + "]" * 510, "[" * 94 + "entry" + ".a" * 1950 + "]" * 94:
+        for source in "1" + "<1" * 2047, "[" * 2000 + "]" * 2000, "[-(" * 600 + "1" + ")]" * 600, "[" * 94 + "entry" + ".a" * 1950 + "]" * 94:
             self.assertEqual(self.api.create("v", validator=source).code, (400, "invalid_validator"))
         self.assertEqual(self.api.create("v", validator="entry" + ".size()" * 510).status, 201)
         refused = 'streamcast_http_answers_total{route="batches",status="422"}'

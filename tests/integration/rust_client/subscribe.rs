@@ -134,13 +134,10 @@ fn row_with_the_key_that_serde_json_reserves_does_not_block_an_inbox() {
     with_broker(async |broker, client| {
         let store = SqliteStore::open(broker.directory.path().join("store.db")).await?;
         let inbox = client.inbox("short", "consumer").open(&store).await?;
-        // A new inbox receives only the rows that are published after it has connected.
-        while !inbox.caught_up() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
         let rows = [json!({"a": {streamcast_proto::json::RESERVED_KEY: "1"}}), json!({"a": 2})];
         client.publisher("short").connect().await?.send_many(&rows).await?;
-        assert!(matches!(inbox.recv::<Value>().await, Err(InboxError::Decode { offset: 1, .. })));
+        let refused = inbox.recv::<Value>().await.map(|(row, _)| row);
+        assert!(matches!(refused, Err(InboxError::Decode { offset: 1, .. })), "{refused:?}");
         let (raw, tx) = inbox.recv::<Box<RawValue>>().await?;
         assert_eq!(raw.data.get(), rows[0].to_string());
         tx.commit().await?;

@@ -21,6 +21,10 @@ pub(super) fn replace_synonym(expr: &mut Expr, state: &SessionState) {
                 *expr = replacement;
             }
         }
+        // The planner would skip the conversion of the arguments.
+        Expr::AnyOp { left, compare_op: BinaryOperator::Eq, right, .. } if !matches!(**right, Expr::Subquery(_)) => {
+            *expr = call("array_has", [take(right), take(left)]);
+        }
         // Only `IN` becomes a hash join.
         Expr::AnyOp { left, compare_op: op @ BinaryOperator::Eq, right, .. }
         | Expr::AllOp { left, compare_op: op @ BinaryOperator::NotEq, right } => {
