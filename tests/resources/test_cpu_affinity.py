@@ -71,11 +71,14 @@ class CpuAffinityAndShardMetrics(CliTestCase):
         # Run the busy loop in the broker's session: niceness applies only within a scheduler autogroup.
         beside = ["sh", "-c", f'taskset -c {second} sh -c "while kill -0 $$; do :; done" & exec "$@"', "sh"]
         async with Broker(stream("r", A), prefix=beside, args=["--cores", f"{first},{second}"]) as broker:
-            await broker.publish("r", rows(0, 1))
+            # The writer notices a competitor only between rows that follow each other closely.
+            publisher, _ = await broker.attach("r", "?publish")
             writer, deadline = thread_of(broker, "sc-writer"), time.monotonic() + TIMEOUT_S
             while os.getpriority(os.PRIO_PROCESS, writer) != -10:
-                self.assertLess(time.monotonic(), deadline, "the thread's affinity did not change")
-                await broker.publish("r", rows(0, 1))
+                self.assertLess(time.monotonic(), deadline, "the writer's priority did not change")
+                publisher.send(rows(0, 1).encode())
+                await publisher.take()
+            publisher.close()
 
     async def test_io_uring_setup_failure_is_reported_with_a_remedy(self):
         for error, remedy in ("EPERM", "io_uring_disabled=0"), ("ENOSYS", "seccomp profile"), ("ENOMEM", "LimitMEMLOCK"):
