@@ -1,5 +1,5 @@
-//! Applies the [guard](super::functions) to pattern matching. Matching a text takes up to its length times the size
-//! of the pattern, with all counted repetitions written out.
+//! Applies the [limits on function calls](super::functions) to `LIKE` and regular expressions. The worst case of a
+//! match is the length of the text times the size of the pattern, with all counted repetitions expanded.
 
 use arrow::array::RecordBatch;
 use arrow::datatypes::DataType;
