@@ -5,7 +5,6 @@ use std::iter::once;
 use arrow::datatypes::{DECIMAL128_MAX_PRECISION, DECIMAL256_MAX_PRECISION, DataType, TimeUnit};
 use datafusion::common::{DFSchema, ScalarValue, plan_err};
 use datafusion::error::Result;
-use datafusion::functions::datetime::to_local_time;
 use datafusion::functions_aggregate::min_max::{max_udaf, min_udaf};
 use datafusion::logical_expr::expr::{ScalarFunction, WindowFunction};
 use datafusion::logical_expr::type_coercion::binary::type_union_coercion;
@@ -17,7 +16,7 @@ use datafusion::logical_expr::{
 
 use super::coercion::{Operand, Purpose, any, contains, prefer_floats, unify, unify_exprs, widen_decimals};
 use super::functions::{
-    NAMED_CAST, arithmetic, exact_double, rolling_quantile, shorten_name, split_days, unquote_json_operands,
+    NAMED_CAST, arithmetic, at_time_zone, check_named_zone, exact_double, rolling_quantile, shorten_name, split_days, unquote_json_operands,
     with_positive_nan,
 };
 use super::ordering::order_by_value;
@@ -66,6 +65,7 @@ pub(super) fn rewrite_expr(mut expr: Expr, schema: &DFSchema) -> Result<Expr> {
         Expr::ScalarFunction(call) => {
             shorten_name(call)?;
             check_time_format(call)?;
+            convert_late_times(call, schema)?;
             widen_integer(call, schema)?;
             coerce_arguments(call, schema)?;
             let is_number = |argument: &Expr| argument.get_type(schema).is_ok_and(|it| it.is_numeric());
@@ -113,6 +113,7 @@ fn rewrite_cast(mut expr: Expr, schema: &DFSchema) -> Result<Expr> {
     }
     let DataType::Timestamp(TimeUnit::Nanosecond, zone) = field.data_type().clone() else { return Ok(expr) };
     let mut operand = Operand::new(value, schema)?;
+    operand.text().map(check_named_zone).transpose()?;
     if let Err(error) = temporal::parse_timestamp(&mut operand, zone.clone())
         && is_strict
     {
@@ -148,6 +149,24 @@ fn check_time_format(call: &ScalarFunction) -> Result<()> {
         && !format.contains('%')
     {
         return plan_err!("to_char takes a format such as '%Y-%m-%d %H:%M:%S', not '{format}'");
+    }
+    Ok(())
+}
+
+/// Makes a function that applies a zone right after the year 2099, or an error if it reads the zone from text.
+fn convert_late_times(call: &mut ScalarFunction, schema: &DFSchema) -> Result<()> {
+    match (call.func.name(), &mut call.args[..]) {
+        ("timezone", [_, time]) => {
+            let mut time = Operand::new(time, schema)?;
+            if time.data_type == DataType::Date32 {
+                time.cast(&DataType::Timestamp(TimeUnit::Microsecond, None));
+            }
+            call.func = at_time_zone();
+        }
+        (name, [text, ..]) if name.starts_with("to_timestamp") || name == "to_unixtime" => {
+            temporal::check_zones(&mut Operand::new(text, schema)?)?;
+        }
+        _ => {}
     }
     Ok(())
 }
@@ -217,7 +236,7 @@ fn normalize_timestamp(expr: Expr, schema: &DFSchema) -> Result<Expr> {
         _ if *zone == *UTC => expr,
         // `AT TIME ZONE` of a local time is an instant.
         "timezone" => cast(expr, in_utc(unit)),
-        _ => to_local_time().call(vec![expr]),
+        _ => at_time_zone().call(vec![lit(&*zone), expr]),
     })
 }
 

@@ -15,7 +15,7 @@ use datafusion::common::{ScalarValue, plan_datafusion_err, plan_err};
 use datafusion::error::Result;
 
 use super::coercion::{Operand, Purpose, any};
-use super::functions::interval_length;
+use super::functions::{check_named_zone, interval_length, without_late_zones};
 use crate::scan::UTC;
 
 const NANOS_PER_MICRO: i64 = 1000;
@@ -96,8 +96,20 @@ pub(super) fn refine(operand: &mut Operand<'_>) {
     }
 }
 
+/// Makes text that is read as a time fail if Arrow would apply its zone wrongly.
+pub(super) fn check_zones(operand: &mut Operand<'_>) -> Result<()> {
+    if let Some(text) = operand.text() {
+        return check_named_zone(text);
+    }
+    if operand.data_type.is_string() {
+        *operand.expr = without_late_zones(std::mem::take(operand.expr));
+    }
+    Ok(())
+}
+
 /// Replaces a string literal with its timestamp, in microseconds unless it has more digits.
 pub(super) fn parse_timestamp(operand: &mut Operand<'_>, zone: Option<Arc<str>>) -> Result<()> {
+    check_zones(operand)?;
     let Some(text) = operand.text() else { return Ok(()) };
     let mut complete = text.trim().to_owned();
     // Arrow's parser requires seconds.

@@ -82,7 +82,7 @@ impl ScalarUDFImpl for SplitDays {
     }
 }
 
-fn nanos_per(unit: TimeUnit) -> i128 {
+pub(super) fn nanos_per(unit: TimeUnit) -> i128 {
     match unit {
         TimeUnit::Second => 1_000_000_000,
         TimeUnit::Millisecond => 1_000_000,
