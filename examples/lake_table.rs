@@ -14,9 +14,10 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_store::{ObjectStoreClient, StoreConfig};
 use streamcast_table::{
-    CommitOptions, DataFile, IcebergTable, LogRetirementMarker, ObjectStoreClient, OrphanScanOptions,
-    SnapshotExpiryOptions, StoreConfig, TableCommitResult, TableError, TableSpec, delete_table,
+    CommitOptions, DataFile, IcebergTable, LogRetirementMarker, OrphanScanOptions, SnapshotExpiryOptions,
+    TableCommitResult, TableError, TableSpec, delete_table,
 };
 
 #[derive(Deserialize)]

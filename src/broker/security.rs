@@ -7,8 +7,8 @@ use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_replication::read_or_create_secret;
 use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, RustlsRecordLayer, TlsFiles};
 use streamcast_shards::TlsMode;
+use streamcast_store::ObjectStoreClient;
 use streamcast_sys::{BackgroundNiceLevel, PanicMonitor, ThreadCpuAssignment};
-use streamcast_table::ObjectStoreClient;
 
 use super::certificate_watcher::CertificateWatcher;
 use super::error::BrokerError;

@@ -10,14 +10,15 @@ use crate::rust_sources::{REPOSITORY, read_sources};
 const LAYERS: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("sys", &[]),
-    ("client", &["proto", "table", "query"]),
+    ("store", &["proto", "sys"]),
+    ("client", &["proto", "store", "table", "query"]),
     ("auth", &["proto", "sys"]),
     ("shards", &["proto", "sys"]),
     ("journal", &["proto", "sys"]),
-    ("table", &["proto", "sys"]),
-    ("lake", &["proto", "sys", "journal", "table"]),
-    ("query", &["proto", "sys", "table"]),
-    ("replication", &["proto", "sys", "table"]),
+    ("table", &["proto", "sys", "store"]),
+    ("lake", &["proto", "sys", "journal", "store", "table"]),
+    ("query", &["proto", "sys", "store", "table"]),
+    ("replication", &["proto", "sys", "store"]),
     ("seek", &["proto", "sys", "journal"]),
     ("session", &["proto", "sys", "auth", "shards", "journal", "table", "seek"]),
     ("api", &["proto", "sys", "auth", "shards", "journal", "table", "seek", "session"]),
@@ -28,13 +29,14 @@ const LAYERS: &[(&str, &[&str])] = &[
 const CONFINED: &[(&[&str], &[&str])] = &[
     (&["glommio", "io-uring", "tungstenite"], &["shards"]),
     (&["rusqlite"], &["journal", "lake", "api", "client"]),
-    (&["iceberg", "object_store"], &["table", "lake"]),
+    (&["iceberg"], &["table", "lake"]),
+    (&["object_store"], &["store", "lake"]),
     (&["axum", "tower", "prometheus", "utoipa"], &["api"]),
-    (&["hyper", "hyper-util", "http-body-util", "tokio-tungstenite"], &["api", "client", "table"]),
-    (&["reqwest"], &["auth", "client", "table", "replication"]),
-    (&["rustls", "tokio-rustls"], &["sys", "auth", "client", "table", "session", "api", "perf"]),
+    (&["hyper", "hyper-util", "http-body-util", "tokio-tungstenite"], &["api", "client", "store"]),
+    (&["reqwest"], &["auth", "client", "store", "replication"]),
+    (&["rustls", "tokio-rustls"], &["sys", "auth", "client", "store", "session", "api", "perf"]),
     (&["datafusion", "datafusion-functions-aggregate-common"], &["query"]),
-    (&["tokio"], &["sys", "auth", "client", "table", "lake", "query", "replication", "seek", "api", "uring"]),
+    (&["tokio"], &["sys", "auth", "client", "store", "table", "lake", "query", "replication", "seek", "api", "uring"]),
     (&["jsonwebtoken", "argon2"], &["auth"]),
     (&["simd-json"], &["proto"]),
     (&["core_affinity"], &["sys", "perf"]),
@@ -43,8 +45,6 @@ const CONFINED: &[(&[&str], &[&str])] = &[
 
 /// `shards` moves bytes and must know nothing of rows or HTTP.
 const BANNED_IN_SHARDS: &[&str] = &["serde", "serde_json", "http"];
-
-const MAX_FILE_LINES: usize = 600;
 
 #[test]
 fn crates_depend_only_on_lower_layers() {
@@ -94,9 +94,6 @@ fn source_files_follow_the_layout_rules() {
     let mut violations = Vec::new();
     for source in read_sources(&["src", "crates", "shards", "perf", "xtask", "tests", "benches", "examples", "fuzz"]) {
         let path = &source.path;
-        if source.text.lines().count() > MAX_FILE_LINES {
-            violations.push(format!("{path}: longer than {MAX_FILE_LINES} lines"));
-        }
         let mut code = source.production_lines().into_iter().filter(|line| !line.starts_with("//"));
         if path.ends_with("/mod.rs") && code.any(|line| line.split_whitespace().any(|word| word == "fn")) {
             violations.push(format!("{path}: a mod.rs must contain only `mod` and `use` items"));

@@ -101,7 +101,7 @@ pub use streamcast_proto::{
 #[cfg(feature = "history")]
 pub use streamcast_query::{QueryError, QueryLimits};
 #[cfg(feature = "history")]
-pub use streamcast_table::{S3Config, S3Secret};
+pub use streamcast_store::{S3Config, S3Secret};
 #[cfg(feature = "arrow")]
 pub use subscribe::arrow::ArrowSubscription;
 pub use subscribe::builder::{Start, SubscriptionBuilder};

@@ -3,7 +3,8 @@
 use std::io;
 
 use bytes::Bytes;
-use streamcast_table::{ObjectStoreClient, ParquetSource, RangeReader};
+use streamcast_store::ObjectStoreClient;
+use streamcast_table::{ParquetSource, RangeReader};
 use tokio::runtime::Handle;
 
 /// Returns a Parquet source for the object at `uri`. Reads block the calling thread while the runtime of `handle`

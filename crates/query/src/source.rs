@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use streamcast_proto::Schema;
-use streamcast_table::{DataFile, ObjectStoreClient};
+use streamcast_store::ObjectStoreClient;
+use streamcast_table::DataFile;
 
 use crate::error::QueryError;
 

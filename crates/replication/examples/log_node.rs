@@ -19,7 +19,7 @@ use streamcast_replication::{
     ClaimOutcome, Follower, Group, Leader, LogBackend, LogPosition, LogSettings, NodeIdentity, RecordContent,
     ReplicationError, check_conditional_writes,
 };
-use streamcast_table::ObjectStoreClient;
+use streamcast_store::ObjectStoreClient;
 
 struct Node {
     identity: NodeIdentity,

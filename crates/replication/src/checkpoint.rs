@@ -6,7 +6,7 @@
 use std::sync::PoisonError;
 
 use bytes::{BufMut as _, Bytes};
-use streamcast_table::PutOutcome;
+use streamcast_store::PutOutcome;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use crate::envelope::{CHECKSUM_KEY, Defect, EnvelopeKind, FieldReader, Header, LogTail, compress, decompress, sha256};

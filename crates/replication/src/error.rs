@@ -1,6 +1,6 @@
 //! Errors of the replicated log.
 
-use streamcast_table::StoreError;
+use streamcast_store::StoreError;
 use uuid::Uuid;
 
 pub(crate) type Result<T, E = ReplicationError> = std::result::Result<T, E>;

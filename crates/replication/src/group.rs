@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use serde::Deserialize;
-use streamcast_table::{ObjectStoreClient, PutOutcome};
+use streamcast_store::{ObjectStoreClient, PutOutcome};
 use uuid::Uuid;
 
 use crate::checkpoint::Checkpoint;

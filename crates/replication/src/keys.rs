@@ -5,7 +5,7 @@
 use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
-use streamcast_table::PutOutcome;
+use streamcast_store::PutOutcome;
 
 use crate::envelope::SealingKey;
 use crate::environment::random_bytes;

@@ -27,7 +27,7 @@
 //! ```no_run
 //! use streamcast_replication::{ClaimOutcome, Group, LogBackend, LogPosition, LogSettings, NodeIdentity};
 //!
-//! # async fn run(client: streamcast_table::ObjectStoreClient) -> Result<(), streamcast_replication::ReplicationError> {
+//! # async fn run(client: streamcast_store::ObjectStoreClient) -> Result<(), streamcast_replication::ReplicationError> {
 //! let group = Group::open(client, "s3://bucket/group", &LogBackend::Bucket, LogSettings::BUCKET, None).await?;
 //! let node = NodeIdentity { id: "a".into(), address: "10.0.0.1:8765".into() };
 //! let mut follower = group.follow(LogPosition::START, node).await?;

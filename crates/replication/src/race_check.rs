@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
-use streamcast_table::{ObjectStoreClient, PutOutcome};
+use streamcast_store::{ObjectStoreClient, PutOutcome};
 
 use crate::environment::{Environment, SystemEnvironment, random_bytes};
 use crate::error::{ReplicationError, Result};

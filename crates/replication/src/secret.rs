@@ -1,7 +1,7 @@
 //! The secret with which the nodes of a broker authenticate each other.
 
 use bytes::Bytes;
-use streamcast_table::ObjectStoreClient;
+use streamcast_store::ObjectStoreClient;
 
 use crate::environment::{SystemEnvironment, random_bytes};
 use crate::error::{ReplicationError, Result};

@@ -1,4 +1,4 @@
-//! Parquet files, Iceberg tables and object stores: the long-term storage of a stream.
+//! Parquet files and Iceberg tables: the long-term storage of a stream.
 //!
 //! Each log (one schema generation of a stream) has one Iceberg table, whose Parquet files hold disjoint offset ranges.
 //! This crate reads and writes those formats. `streamcast-lake` decides when to seal, compact and expire.
@@ -10,9 +10,8 @@
 //! | Load CSV, NDJSON, Parquet and Arrow files | [`BulkLoadFileReader`], [`IngestWriter`], [`infer_schema`] |
 //! | Exchange Arrow IPC with clients | [`ArrowRowFormat`], [`ArrowRowEncoder`], [`PublishedArrowRows`] |
 //! | Commit files and expire snapshots | [`IcebergTable`] |
-//! | Access local files and S3 by URI | [`ObjectStoreClient`] |
 //!
-//! The Parquet and bulk load APIs block. The table and object store APIs are async and need a Tokio runtime.
+//! The Parquet and bulk load APIs block. The table API is async and needs a Tokio runtime.
 //!
 //! # Invariants
 //!
@@ -22,7 +21,7 @@
 //!   retried after a crash or a lost response, and is rejected if its [`OwnerFencingToken`] is of an earlier epoch.
 //! - Corrupt files produce errors: declared lengths are checked before decoding, and decoder panics are caught.
 //!
-//! Within the workspace, this crate depends only on `streamcast-proto` and `streamcast-sys`.
+//! Within the workspace, this crate depends only on `streamcast-proto`, `-sys` and `-store`.
 //!
 //! # Example
 //!
@@ -55,7 +54,6 @@ mod iceberg_table;
 mod ingest;
 mod owner;
 mod panic_guard;
-mod store;
 
 pub use codec::{
     ArrowRowEncoder, ArrowRowFormat, ArrowStreamEncoder, FileNameFormat, JsonToParquetWriter, LogColumnStats,
@@ -78,8 +76,3 @@ pub use ingest::{
 };
 pub use owner::{GroupLeadership, OwnerFencingToken};
 pub use panic_guard::is_catching_decode_panics;
-pub use store::{
-    AdvisoryFileLockGuard, ObjectListing, ObjectMetadata, ObjectStoreClient, PutOutcome, S3ConditionalWriteSupport,
-    S3Config, S3Secret, StoreConfig, StoreError, check_mounted, is_missing_path, is_same_directory, local_uri,
-    put_file_if_absent,
-};

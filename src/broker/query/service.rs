@@ -13,11 +13,11 @@ use streamcast_proto::{TimeBound, is_s3_uri};
 use streamcast_query::{
     OutputFormat, PublishedSource, QueryEngine, QueryError, QueryLimits, QueryRequest, StreamSource,
 };
+use streamcast_store::ObjectStoreClient;
 use streamcast_sys::{
     BackgroundNiceLevel, DiskSpace, ThreadCpuAssignment, allowed_cores, enable_throttle, ignore_not_found,
     lower_thread_priority, now_us, try_pin_current_thread,
 };
-use streamcast_table::ObjectStoreClient;
 
 use super::source::{DataRootSource, check_queryable};
 use crate::broker::host::memory::effective_limits;

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use streamcast_lake::{LogReadSnapshot, StreamReadSnapshot, TableMaintenanceService, UnsealedRowReader};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_query::{LogSnapshot, QueryError, RowPage, RowPageReader, StreamSnapshot, StreamSource, UnsealedRows};
-use streamcast_table::ObjectStoreClient;
+use streamcast_store::ObjectStoreClient;
 
 use crate::broker::stream::manager::StreamManager;
 

@@ -13,8 +13,8 @@ use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_replication::{
     ClaimOutcome, Follower, Group, Leader, LogBackend, LogPosition, LogSettings, RecordContent, ReplicationError,
 };
+use streamcast_store::ObjectStoreClient;
 use streamcast_sys::{BrokerTelemetry, ThreadCpuAssignment, failpoint, try_pin_current_thread};
-use streamcast_table::ObjectStoreClient;
 use tokio::runtime::Runtime;
 
 use super::checkpointer::CHECKPOINT_FILE;

@@ -13,8 +13,8 @@ use streamcast_lake::{
     file_uri_to_path, join_uri, vacate_stream_directory,
 };
 use streamcast_proto::{DiagnosticDisplayExt as _, TRASH_DIRECTORY};
+use streamcast_store::{ObjectStoreClient, StoreConfig};
 use streamcast_sys::{block_on, ignore_not_found, may_exist, now_us, remove_durable, sync_directory};
-use streamcast_table::{ObjectStoreClient, StoreConfig};
 
 use super::probe::{OPEN_PROBE_TIMEOUT, check_responsive};
 use crate::broker::error::BrokerError;

@@ -14,8 +14,8 @@ use streamcast_lake::{
 };
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, resolve_stream_key};
 use streamcast_seek::{KeyIndex, KeyIndexSpec};
+use streamcast_store::{S3Config, StoreConfig};
 use streamcast_sys::{StreamCounters, ThreadCpuAssignment};
-use streamcast_table::{S3Config, StoreConfig};
 
 use super::startup::StartupFailures;
 use super::validate::{StartupMigrationPhase, validate_streams};

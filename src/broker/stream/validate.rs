@@ -12,7 +12,7 @@ use streamcast_lake::{
     check_published_prefix, prepare_new_stream_location,
 };
 use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata, Schema};
-use streamcast_table::ObjectStoreClient;
+use streamcast_store::ObjectStoreClient;
 
 use super::build::{check_name, compile_schema, config_from_record, spec, with_default_location};
 use super::cleanup::{blocks_location, unfinished};

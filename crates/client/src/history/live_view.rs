@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use streamcast_query::{QueryError, QueryLimits};
-use streamcast_table::S3Config;
+use streamcast_store::S3Config;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 

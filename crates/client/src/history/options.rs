@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use streamcast_table::S3Config;
+use streamcast_store::S3Config;
 
 use super::remote_cursor::RemoteCursor;
 use super::tables::object_store;

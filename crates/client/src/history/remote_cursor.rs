@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use streamcast_proto::{check_bucket_name, check_object_key, split_s3_uri};
-use streamcast_table::ObjectStoreClient;
+use streamcast_store::ObjectStoreClient;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use streamcast_proto::{GreetingFrame, PublishFrameParser};
 use streamcast_query::{QueryEngine, QueryLimits};
-use streamcast_table::{ObjectStoreClient, S3Config};
+use streamcast_store::{ObjectStoreClient, S3Config};
 
 use super::error::HistoryError;
 use super::snapshot::Snapshot;

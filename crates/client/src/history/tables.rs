@@ -6,7 +6,8 @@ use std::sync::Arc;
 use futures_util::TryStreamExt as _;
 use streamcast_proto::{DecodedCloseReason, GreetingFrame, NotReplayableReason, Schema};
 use streamcast_query::{PublishedStream, StreamSnapshot};
-use streamcast_table::{ObjectStoreClient, S3Config, StoreConfig, UNKNOWN_TIMESTAMPS, first_offset_outside};
+use streamcast_store::{ObjectStoreClient, S3Config, StoreConfig};
+use streamcast_table::{UNKNOWN_TIMESTAMPS, first_offset_outside};
 
 use super::error::HistoryError;
 use crate::error::ClientError;

@@ -4,7 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use streamcast_journal::JournalError;
-use streamcast_table::{ParquetCodecError, StoreError, TableError};
+use streamcast_store::StoreError;
+use streamcast_table::{ParquetCodecError, TableError};
 
 use crate::{CatalogError, LifecycleError, MetadataError};
 

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use streamcast_journal::{JournalRowReader, PublisherState};
 use streamcast_proto::JournalStreamMetadata;
+use streamcast_store::{StoreError, local_uri};
 use streamcast_sys::{failpoint, now_us, remove_durable};
 use streamcast_table::{
-    IcebergTable, JsonToParquetWriter, ParquetSource, ParquetWriteOptions, StoreError, TableLayout, local_uri,
-    read_data_file,
+    IcebergTable, JsonToParquetWriter, ParquetSource, ParquetWriteOptions, TableLayout, read_data_file,
 };
 
 use super::error::BackupError;

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use rusqlite::{Connection, OptionalExtension as _, Params, Transaction, params};
+use streamcast_store::local_uri;
 use streamcast_sys::now_us;
-use streamcast_table::{DataFile, local_uri};
+use streamcast_table::DataFile;
 
 use super::connection::CatalogConnection;
 use super::error::CatalogError;

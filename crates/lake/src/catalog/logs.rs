@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rusqlite::{Transaction, params};
+use streamcast_store::local_uri;
 use streamcast_sys::now_us;
-use streamcast_table::local_uri;
 
 use super::error::CatalogError;
 use super::file_catalog::{ParquetFileCatalog, insert_trash};

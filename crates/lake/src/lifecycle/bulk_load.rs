@@ -6,10 +6,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 
+use streamcast_store::ObjectStoreClient;
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
     BulkLoadFileReader, BulkLoadPrefetcher, BulkLoadRowBatch, FileNameFormat, IngestOptions, IngestWriter, InputFile,
-    ObjectStoreClient, ParquetCodecError, ParquetWriteOptions, TableLayout,
+    ParquetCodecError, ParquetWriteOptions, TableLayout,
 };
 
 use super::error::LifecycleError;

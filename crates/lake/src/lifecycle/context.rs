@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use streamcast_journal::JournalAccess;
 use streamcast_proto::JournalStreamMetadata;
-use streamcast_table::ObjectStoreClient;
+use streamcast_store::ObjectStoreClient;
 
 use super::error::LifecycleError;
 use crate::catalog::ParquetFileCatalog;

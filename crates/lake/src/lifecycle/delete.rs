@@ -2,11 +2,9 @@
 
 use std::path::Path;
 
+use streamcast_store::{ObjectStoreClient, is_missing_path, local_uri};
 use streamcast_sys::{failpoint, may_exist, now_us};
-use streamcast_table::{
-    IcebergTable, ObjectStoreClient, OwnerFencingToken, delete_stray_data_files, delete_table, is_missing_path,
-    local_uri,
-};
+use streamcast_table::{IcebergTable, OwnerFencingToken, delete_stray_data_files, delete_table};
 
 use super::error::LifecycleError;
 use super::finish_log::mark_table_retired;

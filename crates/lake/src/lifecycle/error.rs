@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use streamcast_journal::JournalError;
 use streamcast_proto::DiagnosticDisplayExt as _;
-use streamcast_table::{IngestError, ParquetCodecError, StoreError, TableError};
+use streamcast_store::StoreError;
+use streamcast_table::{IngestError, ParquetCodecError, TableError};
 
 use crate::MetadataError;
 use crate::catalog::CatalogError;

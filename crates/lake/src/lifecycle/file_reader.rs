@@ -1,7 +1,8 @@
 //! Reads a table's Parquet file from the local disk or an object store.
 
+use streamcast_store::ObjectStoreClient;
 use streamcast_sys::spawn_blocking;
-use streamcast_table::{DataFile, ObjectStoreClient, ParquetCodecError, ParquetSource};
+use streamcast_table::{DataFile, ParquetCodecError, ParquetSource};
 use tokio::runtime::Handle;
 
 use super::error::LifecycleError;
@@ -29,7 +30,8 @@ mod tests {
 
     use futures_util::FutureExt as _;
     use streamcast_proto::Schema;
-    use streamcast_table::{S3Config, S3Secret, StoreConfig, TableLayout, first_offset_after};
+    use streamcast_store::{S3Config, S3Secret, StoreConfig};
+    use streamcast_table::{TableLayout, first_offset_after};
     use tokio::net::TcpListener;
     use tokio::runtime::Builder;
     use tokio::time::timeout;

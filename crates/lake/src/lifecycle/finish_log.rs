@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
+use streamcast_store::{ObjectStoreClient, StoreError};
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
-    DataFile, IcebergTable, LogRetirementMarker, LogStatistics, ObjectStoreClient, OwnerFencingToken, StoreError,
-    TableLayout, TableSpec, UNKNOWN_TIMESTAMPS, log_statistics, read_manifest_parquet, write_manifest_parquet,
+    DataFile, IcebergTable, LogRetirementMarker, LogStatistics, OwnerFencingToken, TableLayout, TableSpec,
+    UNKNOWN_TIMESTAMPS, log_statistics, read_manifest_parquet, write_manifest_parquet,
 };
 
 use super::context::{DataRootStorageHandles, StreamLifecycleDependencies};

@@ -1,6 +1,7 @@
 //! Finds the retention floor: the first offset that the age limit or the size limit keeps.
 
-use streamcast_table::{DataFile, IcebergTable, ObjectStoreClient, TableLayout, first_offset_after};
+use streamcast_store::ObjectStoreClient;
+use streamcast_table::{DataFile, IcebergTable, TableLayout, first_offset_after};
 
 use super::context::DataRootStorageHandles;
 use super::error::LifecycleError;

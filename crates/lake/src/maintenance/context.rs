@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use streamcast_journal::{JobSender, JournalRowReader, WriterJob};
+use streamcast_store::ObjectStoreClient;
 use streamcast_sys::{BrokerTelemetry, spawn_blocking};
-use streamcast_table::{ObjectStoreClient, OwnerFencingToken};
+use streamcast_table::OwnerFencingToken;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use streamcast_journal::JournalError;
+use streamcast_store::StoreError;
 use streamcast_sys::enospc_hint;
-use streamcast_table::{ParquetCodecError, StoreError, TableError};
+use streamcast_table::{ParquetCodecError, TableError};
 
 use crate::MetadataError;
 use crate::catalog::CatalogError;

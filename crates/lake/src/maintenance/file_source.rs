@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use streamcast_table::{ObjectStoreClient, ParquetCodecError, ParquetSource};
+use streamcast_store::ObjectStoreClient;
+use streamcast_table::{ParquetCodecError, ParquetSource};
 use tokio::runtime::Handle;
 
 use crate::catalog::ParquetFileEntry;

@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use serde_json::Value;
 use streamcast_proto::{DiagnosticDisplayExt as _, copy_binary_encodings};
-use streamcast_table::{DataFile, IcebergTable, ObjectStoreClient, ParquetCodecError, TableError, TableLayout};
+use streamcast_store::ObjectStoreClient;
+use streamcast_table::{DataFile, IcebergTable, ParquetCodecError, TableError, TableLayout};
 use tokio::runtime::Handle;
 
 use super::context::SharedMaintenanceResources;

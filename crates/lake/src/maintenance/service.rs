@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use streamcast_journal::{JournalRowReader, RowArchive};
 use streamcast_proto::{CompiledFilter, DiagnosticDisplayExt as _, JournalStreamMetadata};
-use streamcast_table::{ObjectStoreClient, OrphanScanResult, UNKNOWN_TIMESTAMPS};
+use streamcast_store::ObjectStoreClient;
+use streamcast_table::{OrphanScanResult, UNKNOWN_TIMESTAMPS};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamcast_table::StoreConfig;
+use streamcast_store::StoreConfig;
 
 use super::replication::ReplicationBarrier;
 

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::path::Path;
 
 use futures_util::future::{BoxFuture, FutureExt as _, ready};
-use streamcast_table::{ObjectMetadata, ObjectStoreClient, PutOutcome};
+use streamcast_store::{ObjectMetadata, ObjectStoreClient, PutOutcome};
 
 use super::error::MetadataError;
 use super::files;

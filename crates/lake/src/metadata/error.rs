@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
+use streamcast_store::StoreError;
 use streamcast_sys::enospc_hint;
-use streamcast_table::StoreError;
 
 /// Failure to read, validate or commit stream metadata.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]

@@ -10,8 +10,9 @@ use futures_util::FutureExt as _;
 use serde_json::Value;
 use streamcast_journal::was_copied_before_upgrade;
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, is_s3_uri, json};
+use streamcast_store::{StoreError, local_uri};
 use streamcast_sys::{block_on, create_dir_durable, is_empty_directory, is_missing_or_empty};
-use streamcast_table::{OwnerFencingToken, StoreError, local_uri};
+use streamcast_table::OwnerFencingToken;
 
 use super::backend::MetadataBackend;
 use super::error::MetadataError;

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use streamcast_journal::{IdempotencyReceiptRecord, PublisherState};
 use streamcast_proto::{EmptyOffsetRange, json};
+use streamcast_store::{ObjectStoreClient, PutOutcome, local_uri};
 use streamcast_sys::{failpoint, now_us};
-use streamcast_table::{ObjectStoreClient, PutOutcome, local_uri};
 
 use super::error::MetadataError;
 use super::model::StreamMetadata;

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use streamcast_journal::JOURNAL_FILE;
 use streamcast_proto::{JournalStreamMetadata, TRASH_DIRECTORY};
+use streamcast_store::{ObjectStoreClient, check_mounted, is_same_directory, local_uri};
 use streamcast_sys::may_exist;
-use streamcast_table::{ObjectStoreClient, check_mounted, is_same_directory, local_uri};
 
 use crate::metadata::error::MetadataError;
 use crate::metadata::init::{default_table_prefix, validated_default_prefix};

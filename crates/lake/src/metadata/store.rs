@@ -9,8 +9,9 @@ use std::sync::Arc;
 
 use futures_util::future::FutureExt as _;
 use streamcast_proto::{DiagnosticDisplayExt as _, is_s3_uri};
+use streamcast_store::check_mounted;
 use streamcast_sys::may_exist;
-use streamcast_table::{check_mounted, read_manifest_parquet};
+use streamcast_table::read_manifest_parquet;
 
 use super::backend::{LocalDiskBackend, MetadataBackend};
 use super::error::MetadataError;

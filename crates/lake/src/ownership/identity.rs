@@ -35,7 +35,7 @@ pub(super) fn file_identity(path: &Path) -> Result<String, MetadataError> {
             let born = found.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
             Ok(format!("{:x}-{:x}", found.ino(), born.as_nanos()))
         }
-        Err(error) if streamcast_table::is_missing_path(&error) => Ok(String::new()),
+        Err(error) if streamcast_store::is_missing_path(&error) => Ok(String::new()),
         Err(source) => Err(MetadataError::Io { action: "stat", path: path.to_owned(), source }),
     }
 }

@@ -10,7 +10,8 @@ use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 
 use futures_util::future::LocalBoxFuture;
-use streamcast_table::{OwnerFencingToken, StoreError};
+use streamcast_store::StoreError;
+use streamcast_table::OwnerFencingToken;
 
 use super::protocol::{LocalClaim, OwnershipStore, RESTORE_OFFSET_GAP, Takeover, unrecorded_gap};
 use super::record::{OwnershipRecord, OwnershipState};

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use streamcast_proto::{is_s3_uri, json};
+use streamcast_store::{check_mounted, put_file_if_absent};
 use streamcast_sys::{failpoint, nofollow_options};
-use streamcast_table::{OwnerFencingToken, check_mounted, put_file_if_absent};
+use streamcast_table::OwnerFencingToken;
 
 use super::identity::{file_identity, this_root};
 use super::protocol::{OwnershipStore, Takeover};

@@ -8,7 +8,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use streamcast_proto::{JournalStreamMetadata, Schema};
-use streamcast_table::{DataFile, IcebergTable, first_missing_offsets, local_uri};
+use streamcast_store::local_uri;
+use streamcast_table::{DataFile, IcebergTable, first_missing_offsets};
 
 use super::lease::ReadLease;
 use super::tail::UnsealedRowReader;

@@ -6,7 +6,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use streamcast_proto::{EmptyOffsetRange, is_s3_uri, json, percent_decode};
-use streamcast_table::{ObjectStoreClient, StoreError, TableError};
+use streamcast_store::{ObjectStoreClient, StoreError};
+use streamcast_table::TableError;
 
 /// Highest supported format versions of the stream metadata and of `holes.json`.
 const METADATA_FORMAT: u32 = 3;

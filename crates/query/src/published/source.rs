@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use streamcast_proto::{Schema, copy_binary_encodings};
-use streamcast_table::{DataFile, IcebergTable, ObjectStoreClient, first_missing_offsets, first_offset_outside};
+use streamcast_store::ObjectStoreClient;
+use streamcast_table::{DataFile, IcebergTable, first_missing_offsets, first_offset_outside};
 
 use super::metadata::{MetadataDirectory, PublishedLog, PublishedMetadata, PublishedReadError, invalid};
 use crate::error::QueryError;

@@ -17,10 +17,9 @@ use parquet::arrow::async_reader::AsyncFileReader;
 use parquet::errors::{ParquetError, Result};
 use parquet::file::metadata::ParquetMetaData;
 use streamcast_proto::is_s3_uri;
+use streamcast_store::{ObjectStoreClient, StoreError};
 use streamcast_sys::spawn_blocking;
-use streamcast_table::{
-    DataFile, ObjectStoreClient, ParquetSource, RangeReader, StoreError, TableLayout, read_parquet_metadata,
-};
+use streamcast_table::{DataFile, ParquetSource, RangeReader, TableLayout, read_parquet_metadata};
 use tokio::runtime::Handle;
 
 /// Time after which a footer is read again, and the file's row groups are verified again.

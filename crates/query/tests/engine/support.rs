@@ -14,9 +14,8 @@ use streamcast_query::{
     LogSnapshot, OutputFormat, QueryEngine, QueryError, QueryLimits, QueryRequest, RowPage, RowPageReader,
     StreamSnapshot, StreamSource, UnsealedRows,
 };
-use streamcast_table::{
-    DataFile, FileNameFormat, JsonToParquetWriter, ObjectStoreClient, ParquetWriteOptions, TableLayout,
-};
+use streamcast_store::ObjectStoreClient;
+use streamcast_table::{DataFile, FileNameFormat, JsonToParquetWriter, ParquetWriteOptions, TableLayout};
 use tempfile::TempDir;
 
 /// 2025-01-01T00:00:00Z. The row at offset `n` is stamped `n` seconds later, unless a test sets another start.

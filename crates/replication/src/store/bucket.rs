@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use streamcast_table::PutOutcome;
+use streamcast_store::PutOutcome;
 
 use super::objects::{ObjectStore, delete_numbered};
 use super::slots::{SlotStore, slot_name};

@@ -14,7 +14,7 @@ use data_encoding::BASE64;
 use reqwest::Url;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use streamcast_table::PutOutcome;
+use streamcast_store::PutOutcome;
 use uuid::Uuid;
 
 use super::slots::{SlotStore, slot_name};

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use streamcast_table::{ObjectStoreClient, PutOutcome};
+use streamcast_store::{ObjectStoreClient, PutOutcome};
 
 use crate::error::Result;
 

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use streamcast_table::PutOutcome;
+use streamcast_store::PutOutcome;
 
 use super::objects::numbered_name;
 use crate::error::Result;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use streamcast_replication::{
     BucketSlotStore, Group, LogSettings, NodeIdentity, ObjectStore, ReplicationError, SlotStore,
 };
-use streamcast_table::PutOutcome;
+use streamcast_store::PutOutcome;
 
 use crate::world::World;
 

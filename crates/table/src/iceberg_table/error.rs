@@ -1,7 +1,7 @@
 //! Errors of Iceberg table operations.
 
 use crate::owner::OwnerFencingToken;
-use crate::store::StoreError;
+use streamcast_store::StoreError;
 
 /// An error while reading or changing an Iceberg table.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]

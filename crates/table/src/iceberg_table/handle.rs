@@ -13,7 +13,7 @@ use super::format::{manifests, paths, version};
 use super::spec::TableSpec;
 use super::write::commit::is_our_snapshot;
 use crate::data_file::DataFile;
-use crate::store::{ObjectStoreClient, PutOutcome};
+use streamcast_store::{ObjectStoreClient, PutOutcome};
 
 /// Handle to the Iceberg table of one log, at the metadata version it last read.
 ///

@@ -7,7 +7,7 @@ use super::error::TableError;
 use super::format::{paths, version};
 use super::handle::IcebergTable;
 use crate::owner::OwnerFencingToken;
-use crate::store::{ObjectStoreClient, StoreError};
+use streamcast_store::{ObjectStoreClient, StoreError};
 
 /// Tolerance for modification times: listings have millisecond precision, HEAD responses whole seconds.
 const MTIME_TOLERANCE_MS: i64 = 1000;

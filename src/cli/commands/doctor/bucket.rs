@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use streamcast_proto::{DiagnosticDisplayExt as _, is_s3_uri};
+use streamcast_store::{ObjectStoreClient, S3ConditionalWriteSupport, StoreError};
 use streamcast_sys::block_on;
-use streamcast_table::{ObjectStoreClient, S3ConditionalWriteSupport, StoreError};
 
 use super::report::DoctorCheckResult;
 use crate::broker::{store_config, with_signals_blocked};

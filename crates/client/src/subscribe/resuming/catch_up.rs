@@ -8,7 +8,7 @@ use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
 use streamcast_proto::{CompiledFilter, GreetingFrame, ParsedRowFilter, RangeStart, RowProjection, RowProjector};
 use streamcast_query::{QueryError, RowPage};
-use streamcast_table::ObjectStoreClient;
+use streamcast_store::ObjectStoreClient;
 
 use super::{ResumingSubscriber, ResumingSubscriberOptions, SubscriberEvent};
 use crate::error::ClientError;

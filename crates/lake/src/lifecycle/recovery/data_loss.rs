@@ -3,7 +3,8 @@
 
 use streamcast_journal::{DataLossRepairPlan, LostAcknowledgedOffsetRange};
 use streamcast_proto::{DiagnosticDisplayExt as _, EmptyOffsetRange, JournalStreamMetadata};
-use streamcast_table::{DataFile, IcebergTable, TableError, local_uri};
+use streamcast_store::local_uri;
+use streamcast_table::{DataFile, IcebergTable, TableError};
 
 use super::hole_scan::{scan_holes, unknown_holes};
 use super::restore::last_timestamp;

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use futures_util::{FutureExt as _, StreamExt as _};
 use streamcast_journal::{Command, DataLossRepairPlan, DeletedStream, JournalAccess};
 use streamcast_proto::{EmptyOffsetRange, JournalStreamMetadata, TRASH_DIRECTORY, check_durable_name};
+use streamcast_store::StoreError;
 use streamcast_sys::{failpoint, remove_durable};
-use streamcast_table::{CommitOptions, IcebergTable, OwnerFencingToken, StoreError};
+use streamcast_table::{CommitOptions, IcebergTable, OwnerFencingToken};
 
 use super::takeover::take_over_finished_table;
 use crate::catalog::{ClaimNote, NewCatalogLogEntry, NewParquetFileEntry, ParquetFileOrigin};

@@ -2,7 +2,8 @@
 //! lost rows.
 
 use streamcast_proto::EmptyOffsetRange;
-use streamcast_table::{DataFile, ObjectStoreClient, TableLayout, read_offset_ranges};
+use streamcast_store::ObjectStoreClient;
+use streamcast_table::{DataFile, TableLayout, read_offset_ranges};
 
 use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::file_reader::read_data_file;
@@ -84,7 +85,8 @@ fn fill_gaps(known: Vec<EmptyOffsetRange>, rows: &[(i64, i64)], from: i64, until
 mod tests {
     use proptest::prelude::*;
     use streamcast_proto::Schema;
-    use streamcast_table::{FileNameFormat, JsonToParquetWriter, ParquetWriteOptions, local_uri};
+    use streamcast_store::local_uri;
+    use streamcast_table::{FileNameFormat, JsonToParquetWriter, ParquetWriteOptions};
 
     use super::*;
 

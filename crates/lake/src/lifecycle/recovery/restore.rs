@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 
 use streamcast_journal::{Command, DataRootLock, RestoredStreamDescriptor};
 use streamcast_proto::{DiagnosticDisplayExt as _, RowErasureRecord, Schema};
+use streamcast_store::{ObjectStoreClient, is_same_directory};
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
-    CommitOptions, DataFile, IcebergTable, LogStatistics, ObjectStoreClient, OwnerFencingToken, TableLayout,
-    UNKNOWN_TIMESTAMPS, is_same_directory,
+    CommitOptions, DataFile, IcebergTable, LogStatistics, OwnerFencingToken, TableLayout, UNKNOWN_TIMESTAMPS,
 };
 
 use super::hole_scan::scan_holes;

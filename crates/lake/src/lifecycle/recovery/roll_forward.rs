@@ -4,7 +4,8 @@
 use std::path::PathBuf;
 
 use streamcast_proto::{DiagnosticDisplayExt as _, EmptyOffsetRange, json};
-use streamcast_table::{IcebergTable, LogStatistics, ObjectStoreClient, TableLayout, log_statistics};
+use streamcast_store::ObjectStoreClient;
+use streamcast_table::{IcebergTable, LogStatistics, TableLayout, log_statistics};
 
 use super::hole_scan::unknown_holes;
 use crate::lifecycle::error::LifecycleError;

@@ -3,7 +3,8 @@
 
 use std::path::Path;
 
-use streamcast_table::{IcebergTable, ObjectStoreClient, is_same_directory};
+use streamcast_store::{ObjectStoreClient, is_same_directory};
+use streamcast_table::IcebergTable;
 
 use super::restore::RestoreOptions;
 use super::roll_forward::live_log_from_table;

@@ -7,8 +7,9 @@ use std::fs::File;
 use std::path::Path;
 
 use streamcast_journal::{ROOT_LOCK_FILE, end_offset_if_closed};
+use streamcast_store::ObjectStoreClient;
 use streamcast_sys::now_us;
-use streamcast_table::{CommitOptions, IcebergTable, ObjectStoreClient, OwnerFencingToken, finish_table_deletion};
+use streamcast_table::{CommitOptions, IcebergTable, OwnerFencingToken, finish_table_deletion};
 
 use super::restore::RestoreOptions;
 use super::source::{RestoreSource, find_source};

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use futures_util::future::ready;
 use futures_util::stream::{self, StreamExt as _};
 use streamcast_proto::DiagnosticDisplayExt as _;
-use streamcast_table::{DataFile, StoreError};
+use streamcast_store::StoreError;
+use streamcast_table::DataFile;
 
 use crate::catalog::{NewParquetFileEntry, ParquetFileOrigin};
 use crate::lifecycle::context::DataRootStorageHandles;

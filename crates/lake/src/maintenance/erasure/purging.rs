@@ -15,10 +15,11 @@ use std::time::Duration;
 
 use streamcast_journal::JournalRowReader;
 use streamcast_proto::is_s3_uri;
+use streamcast_store::local_uri;
 use streamcast_sys::{
     failpoint, ignore_not_found, may_exist, release_disk_reserve, should_log_blocker, sync_directory,
 };
-use streamcast_table::{DataFile, IcebergTable, local_uri, rewrite_without_rows};
+use streamcast_table::{DataFile, IcebergTable, rewrite_without_rows};
 use tokio::runtime::Handle;
 
 use super::finished_logs;

@@ -4,7 +4,8 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use streamcast_table::{IcebergTable, TableError, local_uri};
+use streamcast_store::local_uri;
+use streamcast_table::{IcebergTable, TableError};
 
 use super::purges::{data_files, erase, next_log, no_snapshot_retention};
 use super::*;

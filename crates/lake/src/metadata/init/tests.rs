@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use futures_util::future::{BoxFuture, pending, ready};
-use streamcast_table::{OwnerFencingToken, StoreError, write_manifest_parquet};
+use streamcast_store::StoreError;
+use streamcast_table::{OwnerFencingToken, write_manifest_parquet};
 
 use super::*;
 use crate::metadata::model::RetiredStreamMetadata;

@@ -18,7 +18,7 @@ use crate::iceberg_table::error::TableError;
 use crate::iceberg_table::file_index::{SnapshotDataFile, SnapshotFileIndex};
 use crate::iceberg_table::spec::{OFFSET_COLUMN, TIMESTAMP_COLUMN};
 use crate::iceberg_table::write::commit::is_our_snapshot;
-use crate::store::{ObjectStoreClient, strip_temp_suffix};
+use streamcast_store::{ObjectStoreClient, strip_temp_suffix};
 
 /// Maximum number of entries in a manifest that this crate writes.
 pub(crate) const MAX_FILES_PER_MANIFEST: usize = 512;

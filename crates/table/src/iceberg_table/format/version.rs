@@ -13,7 +13,7 @@ use super::parse::parse_blocking;
 use super::paths;
 use crate::iceberg_table::error::TableError;
 use crate::iceberg_table::spec::OFFSET_COLUMN;
-use crate::store::{ObjectMetadata, ObjectStoreClient, PutOutcome, StoreError};
+use streamcast_store::{ObjectMetadata, ObjectStoreClient, PutOutcome, StoreError};
 
 /// Maximum number of metadata versions read beyond the one named in `version-hint.text`, which normally lags by at most
 /// one.

@@ -7,7 +7,7 @@ use crate::iceberg_table::error::TableError;
 use crate::iceberg_table::format::{paths, version};
 use crate::iceberg_table::handle::IcebergTable;
 use crate::iceberg_table::properties::RETIRED;
-use crate::store::{ObjectMetadata, ObjectStoreClient};
+use streamcast_store::{ObjectMetadata, ObjectStoreClient};
 
 /// Number of files per bulk delete.
 const BATCH_FILES: usize = 1000;

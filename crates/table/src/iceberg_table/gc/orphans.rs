@@ -11,7 +11,7 @@ use crate::iceberg_table::error::TableError;
 use crate::iceberg_table::format::{manifests, paths};
 use crate::iceberg_table::handle::IcebergTable;
 use crate::iceberg_table::write::commit::now_ms;
-use crate::store::{ObjectMetadata, ObjectStoreClient, StoreError};
+use streamcast_store::{ObjectMetadata, ObjectStoreClient, StoreError};
 
 /// Options for [`IcebergTable::find_orphans`].
 #[derive(Debug, Clone)]

@@ -11,7 +11,7 @@ use crate::data_file::{ColumnStats, DataFile};
 use crate::iceberg_table::format::manifests;
 use crate::iceberg_table::write::commit::OFFSETS_SUMMARY_KEY;
 use crate::iceberg_table::{CommitOptions, IcebergTable, LogRetirementMarker, TableError, TableSpec, delete_table};
-use crate::store::ObjectStoreClient;
+use streamcast_store::ObjectStoreClient;
 
 fn ranges(files: &[DataFile]) -> Vec<(i64, i64)> {
     files.iter().map(|file| (file.start, file.end)).collect()

@@ -9,7 +9,7 @@ use crate::iceberg_table::format::avro;
 use crate::iceberg_table::write::commit::now_ms;
 use crate::iceberg_table::{IcebergTable, OrphanScanOptions, SnapshotExpiryOptions, TableError};
 use crate::panic_guard::catch_decode_panic;
-use crate::store::ObjectStoreClient;
+use streamcast_store::ObjectStoreClient;
 
 #[tokio::test]
 async fn table_without_a_hint_is_not_reported_as_missing() {

@@ -9,7 +9,7 @@ use crate::OwnerFencingToken;
 use crate::iceberg_table::format::version::{MetadataVersion, decode};
 use crate::iceberg_table::spec::MAX_RECENT_ENTRIES;
 use crate::iceberg_table::{CommitOptions, IcebergTable, OrphanScanOptions, SnapshotExpiryOptions, TableError};
-use crate::store::ObjectStoreClient;
+use streamcast_store::ObjectStoreClient;
 
 const HOUR_MS: i64 = 3_600_000;
 

@@ -10,7 +10,7 @@ use crate::data_file::{ColumnStats, DataFile};
 use crate::iceberg_table::file_index::SnapshotDataFile;
 use crate::iceberg_table::format::manifests;
 use crate::iceberg_table::{CommitOptions, IcebergTable, TableSpec};
-use crate::store::ObjectStoreClient;
+use streamcast_store::ObjectStoreClient;
 
 pub(super) fn schema() -> Schema {
     let long = || Type::Primitive(PrimitiveType::Long);

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::fixture::{commit_at, file, files_at, named_file, table};
 use crate::iceberg_table::{IcebergTable, SnapshotExpiryOptions};
-use crate::store::ObjectStoreClient;
+use streamcast_store::ObjectStoreClient;
 
 #[derive(Debug, Clone)]
 enum ModelOperation {

@@ -15,7 +15,7 @@ use crate::iceberg_table::handle::IcebergTable;
 use crate::iceberg_table::properties::{ISSUED_THROUGH, OWNER, PropertyChanges};
 use crate::iceberg_table::spec::{MAX_RECENT_ENTRIES, METADATA_RETENTION_PROPERTIES};
 use crate::owner::OwnerFencingToken;
-use crate::store::{AdvisoryFileLockGuard, StoreError};
+use streamcast_store::{AdvisoryFileLockGuard, StoreError};
 
 /// Maximum commit attempts when concurrent writers keep winning.
 pub(crate) const MAX_ATTEMPTS: usize = 5;

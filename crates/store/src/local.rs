@@ -101,7 +101,7 @@ pub(crate) struct TempFile(PathBuf);
 
 /// Strips the `.<id>.tmp` suffix from a temporary file's URI, exposing the target's extension. Other URIs are
 /// unchanged.
-pub(crate) fn strip_temp_suffix(uri: &str) -> &str {
+pub fn strip_temp_suffix(uri: &str) -> &str {
     uri.strip_suffix(".tmp").and_then(|rest| rest.rsplit_once('.')).map_or(uri, |(name, _)| name)
 }
 

@@ -5,8 +5,8 @@ use object_store::{Error, ObjectStore as _, PutMode, PutPayload, UpdateVersion};
 
 use super::S3Bucket;
 use super::error_mapping::{S3RequestKind, is_not_implemented};
-use crate::store::uri::ObjectLocation;
-use crate::store::{ObjectStoreClient, StoreError};
+use crate::uri::ObjectLocation;
+use crate::{ObjectStoreClient, StoreError};
 
 /// A well-formed ETag that matches no object, sent to test whether an S3 store enforces `If-Match`.
 const BOGUS_ETAG: &str = "\"00000000000000000000000000000000\"";

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use streamcast_sys::is_absent_or_inaccessible;
 
-use crate::store::error::StoreError;
-use crate::store::uri::local_uri;
+use crate::error::StoreError;
+use crate::uri::local_uri;
 
 /// Snapshot of the AWS environment variables, with access to the profile files. Tests substitute both.
 pub(crate) struct AwsEnv {

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use super::limits::UPLOAD_BUDGET_MIB;
 use super::*;
-use crate::store::S3Secret;
+use crate::S3Secret;
 
 fn resolve_with(config: &S3Config, variables: &[(&str, &str)]) -> Result<ResolvedS3Config, StoreError> {
     let files = [(

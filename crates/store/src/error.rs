@@ -227,7 +227,7 @@ impl StoreError {
 
     /// Whether the error is [`StoreError::NotFound`].
     #[must_use]
-    pub(crate) fn is_not_found(&self) -> bool {
+    pub fn is_not_found(&self) -> bool {
         matches!(self, Self::NotFound { .. })
     }
 }

@@ -3,7 +3,7 @@
 use streamcast_proto::is_loopback_authority;
 
 use super::aws_env::{AwsEnv, AwsProfile};
-use crate::store::{S3Config, S3Secret, StoreError};
+use crate::{S3Config, S3Secret, StoreError};
 
 /// Profile settings for credential sources that are not supported. If the profile also has static keys, only `role_arn`
 /// matters.

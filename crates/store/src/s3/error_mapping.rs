@@ -2,7 +2,7 @@
 
 use std::error::Error as _;
 
-use crate::store::error::StoreError;
+use crate::error::StoreError;
 
 /// AWS error codes for an expired or invalid session token.
 const INVALID_TOKEN_CODES: [&str; 3] = ["ExpiredToken", "InvalidToken", "TokenRefreshRequired"];

@@ -271,7 +271,7 @@ impl ObjectStoreClient {
     /// # Errors
     /// If the file cannot be created or locked. [`StoreError::NotFound`] if its directory is missing; creating the
     /// directory could mask an unmounted volume.
-    pub(crate) async fn lock(&self, uri: &str) -> Result<AdvisoryFileLockGuard, StoreError> {
+    pub async fn lock(&self, uri: &str) -> Result<AdvisoryFileLockGuard, StoreError> {
         match self.resolve(uri)? {
             ObjectLocation::Local(path) => {
                 Ok(AdvisoryFileLockGuard { _file: Some(run_blocking(move || local::lock(&path)).await?) })

@@ -22,7 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::content_md5::ContentMd5Signer;
-use crate::store::client::MAX_GET_BYTES;
+use crate::client::MAX_GET_BYTES;
 
 /// Maximum number of in-flight requests per bucket.
 pub(crate) const MAX_CONCURRENT_REQUESTS: usize = 64;
