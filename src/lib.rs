@@ -35,24 +35,24 @@
 
 mod broker;
 mod cli;
-mod config;
 mod demo;
-mod error_report;
 mod logging;
+
+use streamcast_config as config;
 
 pub use broker::{
     Broker, BrokerBuilder, BrokerError, BrokerHandle, NodeError, Received, RetentionLimits, StartAt, StreamError,
     StreamHandle, StreamStats, Subscription, UpgradeError, block_on,
 };
 pub use cli::{COMMAND_GROUPS, CliExitCode, EXIT_CODES, command as cli_command, main as run_cli};
-pub use config::{
+pub use streamcast_api::{AdminError, AdminErrorKind, Authorization, SqlError, axum};
+pub use streamcast_auth::AuthAction;
+pub use streamcast_config::{
     AuthConfig, BrokerConfig, ConfigError, ConfigFile, ConfigKey, ConfigValueError, CpuAffinityOptions, DiskConfig,
     EXAMPLE_CONFIG, IoBackend, KeepaliveConfig, KernelTlsMode, LogLevel, LoggingConfig, MemoryConfig, QueryConfig,
     Quota, QuotaConfig, QuotaLimits, RelayConfig, ReplicationConfig, ReplicationGroupConfig, ReplicationMode,
     S3AccessConfig, SlowSubscriberPolicy, StatsEndpoint, StorageProfile, StreamCompletenessCheckConfig, StreamConfig,
     StreamLimitsConfig, StreamRegistryConfig, TableMaintenanceConfig, TlsFilesConfig,
 };
-pub use streamcast_api::{AdminError, AdminErrorKind, Authorization, SqlError, axum};
-pub use streamcast_auth::AuthAction;
 pub use streamcast_sys::AccountingAllocator;
 pub use streamcast_table::IngestOptions;

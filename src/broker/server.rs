@@ -24,11 +24,12 @@ use std::time::Duration;
 
 use streamcast_api::{
     ADMIN_SOCKET_FILE, AdminSocketPath, BrokerStreamManager, CommitWaiters, HttpBatchApiBackend, HttpServerHandle,
-    StreamRegistry, is_internal_stream,
+    StreamRegistry,
 };
 use streamcast_auth::Authenticator;
 use streamcast_journal::{JournalWriter, ReaderPool, StorageFaultWatch};
 use streamcast_lake::{CATALOG_FILE, TableMaintenanceService};
+use streamcast_proto::is_internal_stream;
 use streamcast_seek::SeekService;
 use streamcast_session::{ReloadableTlsConfig, SessionDependencies, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ListenError, ShardCommand, ShardHandle, ShardInbox, shard_inbox};

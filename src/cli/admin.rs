@@ -12,7 +12,7 @@ use serde_json::Value;
 use streamcast_api::{ADMIN_SOCKET_FILE, AdminCall, AdminError, AdminErrorKind, AdminRequest, AdminSocketPath};
 use streamcast_client::{AdminOutcome, ClientError, ControlApiClient, HttpStatusError};
 use streamcast_journal::DataRootLock;
-use streamcast_proto::Schema;
+use streamcast_proto::{Schema, TypeErasedDiagnostic};
 use tokio::runtime::{Builder, Runtime};
 
 use super::data_root::{DataRootArgs, ensure_data_root_exists};
@@ -22,7 +22,6 @@ use super::options::{ClientTlsArgs, LoggingArgs};
 use super::print::{print_stderr, print_stdout, write_stderr};
 use crate::broker::execute_offline;
 use crate::config::{BrokerConfig, load_schema};
-use crate::error_report::TypeErasedDiagnostic;
 
 /// Environment variable that supplies the default of `--url`.
 const URL_VARIABLE: &str = "STREAMCAST_URL";

@@ -1,7 +1,7 @@
 //! Human-readable durations and timestamps.
 
 use chrono::DateTime;
-use streamcast_lake::RetentionPolicy;
+use streamcast_proto::RetentionPolicy;
 
 use crate::config::format_size;
 

@@ -14,6 +14,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("client", &["proto", "store", "table", "query"]),
     ("auth", &["proto", "sys"]),
     ("shards", &["proto", "sys"]),
+    ("config", &["proto", "sys", "auth", "shards"]),
     ("journal", &["proto", "sys"]),
     ("table", &["proto", "sys", "store"]),
     ("lake", &["proto", "sys", "journal", "store", "table"]),
@@ -40,7 +41,7 @@ const CONFINED: &[(&[&str], &[&str])] = &[
     (&["jsonwebtoken", "argon2"], &["auth"]),
     (&["simd-json"], &["proto"]),
     (&["core_affinity"], &["sys", "perf"]),
-    (&["clap", "toml"], &["auth", "uring", "perf"]),
+    (&["clap", "toml"], &["auth", "config", "uring", "perf"]),
 ];
 
 /// `shards` moves bytes and must know nothing of rows or HTTP.

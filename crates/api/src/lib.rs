@@ -73,9 +73,9 @@ pub use batches::{
     check_ndjson_rows,
 };
 pub use http::{
-    Authorization, CONSOLE_STREAM, HostAuthorization, HostHttpSettings, HttpConnectionRejectedError, HttpLimits,
-    HttpServerError, HttpServerHandle, HttpSettings, HttpUpgradeRequest, RequestRouter, Route, RoutedRequest,
-    UpgradeCallback, Upstream, UpstreamTrust, is_internal_stream, is_reserved_path, start_http_server,
+    Authorization, HostAuthorization, HostHttpSettings, HttpConnectionRejectedError, HttpLimits, HttpServerError,
+    HttpServerHandle, HttpSettings, HttpUpgradeRequest, RequestRouter, Route, RoutedRequest, UpgradeCallback, Upstream,
+    UpstreamTrust, is_reserved_path, start_http_server,
 };
 pub use query::{SqlError, SqlOutput, SqlRequest, SqlService, SqlServiceStats, StreamReadCheck};
 pub use registry::{

@@ -64,7 +64,7 @@ mod value;
 mod websocket;
 mod wire;
 
-pub use diagnostic::DiagnosticDisplayExt;
+pub use diagnostic::{DiagnosticDisplayExt, TypeErasedDiagnostic};
 pub use filter::compile::CompiledFilter;
 pub use filter::conflation_key::{ConflationKey, UnknownKeyColumn};
 pub use filter::field_path::FieldPath;
@@ -85,12 +85,16 @@ pub use schema::{
 pub use stream::holes::{EmptyOffsetRange, RowErasureRecord};
 pub use stream::key::{InvalidStreamKey, resolve_stream_key};
 pub use stream::marks::{DedupDecision, PublisherMarkCache, PublisherSequenceMark};
-pub use stream::name::{DATA_ROOT_FILES, MAX_STREAM_NAME_BYTES, StreamNameError, TRASH_DIRECTORY, check_durable_name};
+pub use stream::name::{
+    CONSOLE_STREAM, DATA_ROOT_FILES, MAX_STREAM_NAME_BYTES, StreamNameError, TRASH_DIRECTORY, check_durable_name,
+    is_internal_stream,
+};
 pub use stream::offsets::{AssignedOffset, CommitProof, DurableOffset, FIRST_OFFSET, OffsetAllocator};
 pub use stream::record::{DurableStreamSpec, JournalStreamMetadata};
 pub use stream::replay::{
     LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest, resolve_replay,
 };
+pub use stream::retention::{RetentionPolicy, RetentionUpdate};
 pub use stream::time_bound::{InvalidTimeBound, TimeBound};
 pub use unix_peer::{format_peer, unix_peer_ip, unix_peer_uid};
 pub use value::{

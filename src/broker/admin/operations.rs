@@ -6,10 +6,9 @@ use streamcast_api::{
 };
 use streamcast_journal::JournalAccess;
 use streamcast_lake::{
-    DataRoot, DeclaredTableLayout, LifecycleError, MetadataStore, RetentionOutcome, RetentionUpdate,
-    SchemaMigrationStatus,
+    DataRoot, DeclaredTableLayout, LifecycleError, MetadataStore, RetentionOutcome, SchemaMigrationStatus,
 };
-use streamcast_proto::{JournalStreamMetadata, Schema, schema_warnings};
+use streamcast_proto::{JournalStreamMetadata, RetentionUpdate, Schema, schema_warnings};
 
 use super::connections::ConnectionList;
 use super::error::{RejectedOperation, lifecycle_error, not_found};

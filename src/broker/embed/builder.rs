@@ -8,8 +8,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 
 use streamcast_api::axum::Router;
-use streamcast_api::{Authorization, HostAuthorization, HostHttpSettings, is_internal_stream, is_reserved_path};
-use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_api::{Authorization, HostAuthorization, HostHttpSettings, is_reserved_path};
+use streamcast_proto::{DiagnosticDisplayExt as _, is_internal_stream};
 use tokio::sync::{oneshot, watch};
 
 use super::blocking::block_on;

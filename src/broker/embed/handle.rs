@@ -9,10 +9,9 @@ use futures_util::{FutureExt as _, TryStreamExt as _};
 use serde::de::DeserializeOwned;
 use streamcast_api::{
     AdminCall, AdminRequest, CommitWaiters, CreateStreamArgs, RestoreStreamArgs, SqlError, SqlRequest, SqlService,
-    is_internal_stream,
 };
 use streamcast_journal::JobSender;
-use streamcast_proto::json;
+use streamcast_proto::{is_internal_stream, json};
 use streamcast_session::{ServedStream, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_sys::BrokerTelemetry;

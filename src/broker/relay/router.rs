@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use streamcast_api::{RequestRouter, Route, RoutedRequest, Upstream, is_internal_stream};
-use streamcast_proto::WebSocketCloseReason;
+use streamcast_api::{RequestRouter, Route, RoutedRequest, Upstream};
+use streamcast_proto::{WebSocketCloseReason, is_internal_stream};
 use tokio::sync::watch;
 
 use super::node::RelayNode;

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use streamcast_api::{RequestRouter, Route, RoutedRequest, is_internal_stream};
+use streamcast_api::{RequestRouter, Route, RoutedRequest};
 use streamcast_journal::{AdminJob, JobSender, ReaderPoolHandle, WriterJob};
-use streamcast_proto::{OffsetQueryParam, ReplayDecision, ReplayStartRequest, RequestTarget};
+use streamcast_proto::{OffsetQueryParam, ReplayDecision, ReplayStartRequest, RequestTarget, is_internal_stream};
 use streamcast_session::{SharedServedStreams, load_end_offset};
 use tokio::sync::{Mutex, oneshot};
 

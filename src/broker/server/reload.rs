@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use miette::Diagnostic;
 use streamcast_auth::Authenticator;
-use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_proto::{DiagnosticDisplayExt as _, TypeErasedDiagnostic};
 use streamcast_session::ReloadableTlsConfig;
 use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment};
 
@@ -16,7 +16,6 @@ use crate::broker::security;
 use crate::broker::stream::manager::StreamManager;
 use crate::broker::upgrade::{UpgradeControl, UpgradeError};
 use crate::config::{BrokerConfig, ConfigError};
-use crate::error_report::TypeErasedDiagnostic;
 
 /// Reads and checks the configuration again. Returns `None` if there is no file to read.
 pub(crate) type ConfigLoader = Box<dyn Fn() -> Result<Option<BrokerConfig>, ConfigError> + Send + Sync>;

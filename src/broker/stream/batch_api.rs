@@ -11,8 +11,8 @@ use streamcast_api::{
     StreamRegistryRecord,
 };
 use streamcast_journal::{DeletedStream, JournalError};
-use streamcast_lake::{LifecycleError, MaintenanceError, MetadataError, RetentionUpdate, check_stream_deletable};
-use streamcast_proto::{CompiledFilter, DiagnosticDisplayExt as _};
+use streamcast_lake::{LifecycleError, MaintenanceError, MetadataError, check_stream_deletable};
+use streamcast_proto::{CompiledFilter, DiagnosticDisplayExt as _, RetentionUpdate};
 use streamcast_session::{ServedStream, ServedStreamsSnapshot};
 use streamcast_table::TableError;
 

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
-use streamcast_api::{CONSOLE_STREAM, is_internal_stream};
 use streamcast_journal::{Command, Journal, JournalAccess as _};
 use streamcast_lake::TableMaintenanceService;
 use streamcast_proto::{
-    DurableStreamSpec, FIRST_OFFSET, JournalStreamMetadata, Schema, check_durable_name, json, resolve_stream_key,
+    CONSOLE_STREAM, DurableStreamSpec, FIRST_OFFSET, JournalStreamMetadata, Schema, check_durable_name,
+    is_internal_stream, json, resolve_stream_key,
 };
 use streamcast_session::{BrokerPublishLimits, ServedStream, ServedStreamsSnapshot, StreamSettings};
 use streamcast_sys::{BrokerTelemetry, StreamCounters};

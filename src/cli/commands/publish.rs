@@ -14,6 +14,7 @@ use streamcast_client::{
     PublishBatchLimits, PublishEvent, PublishInputBatcher, PublishInputError, PublishOptions, StreamAddress,
     publish_input, read_lines,
 };
+use streamcast_proto::TypeErasedDiagnostic;
 
 use self::dead_letter::{DeadLetterFile, is_device};
 use self::progress::PublishProgress;
@@ -25,7 +26,6 @@ use crate::cli::options::parse_seconds;
 use crate::cli::print::{pluralize, print_stderr};
 use crate::cli::runtime::{ShutdownSignals, block_on_and_shut_down, client_runtime};
 use crate::cli::stream_url::stream_address;
-use crate::error_report::TypeErasedDiagnostic;
 
 /// Publish rows to a stream, one JSON object per line
 ///

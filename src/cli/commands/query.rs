@@ -9,7 +9,7 @@ use std::sync::Arc;
 use futures_util::TryStreamExt as _;
 use streamcast_api::{SqlError, SqlRequest, SqlService};
 use streamcast_client::{ClientError, ControlApiClient, QueryEvent};
-use streamcast_proto::MAX_SQL_BYTES;
+use streamcast_proto::{MAX_SQL_BYTES, TypeErasedDiagnostic};
 use tempfile::NamedTempFile;
 
 use crate::broker::local_sql_service;
@@ -20,7 +20,6 @@ use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
 use crate::cli::options::LoggingArgs;
 use crate::cli::runtime::{ShutdownSignals, block_on_and_shut_down, client_runtime};
-use crate::error_report::TypeErasedDiagnostic;
 
 const FORMATS: [&str; 6] = ["table", "csv", "ndjson", "json", "arrow", "parquet"];
 

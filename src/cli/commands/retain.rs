@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use streamcast_api::{AdminRequest, RetentionArgs};
-use streamcast_lake::{RetentionPolicy, RetentionUpdate};
+use streamcast_proto::{RetentionPolicy, RetentionUpdate};
 
 use crate::broker::{RetainedStream, RetentionPreview};
 use crate::cli::admin::{AdminArgs, ConfirmArgs};

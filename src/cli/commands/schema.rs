@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 use streamcast_proto::json::{self, JsonValue};
-use streamcast_proto::{Schema, schema_warnings};
+use streamcast_proto::{Schema, TypeErasedDiagnostic, schema_warnings};
 use streamcast_table::InputFile;
 
 use crate::cli::admin::print_warnings;
@@ -15,7 +15,6 @@ use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
 use crate::cli::print::print_stdout;
 use crate::config::load_schema;
-use crate::error_report::TypeErasedDiagnostic;
 
 /// Number of leading bytes by which a JSON Schema is distinguished from data.
 const DETECTION_BYTES: u64 = 4 << 20;

@@ -1,7 +1,7 @@
 //! The `show` command: prints the storage details of one stream.
 
 use streamcast_api::AdminRequest;
-use streamcast_lake::RetentionPolicy;
+use streamcast_proto::RetentionPolicy;
 
 use crate::broker::StreamDetails;
 use crate::cli::admin::AdminArgs;

@@ -1,4 +1,4 @@
-//! `docs/reference/configuration.md`, generated from the comments of `src/config/example.toml`.
+//! `docs/reference/configuration.md`, generated from the comments of `crates/config/src/example.toml`.
 
 use std::collections::BTreeSet;
 
@@ -45,7 +45,7 @@ fn configuration_reference_is_current() {
         };
         page += &markdown_table(["Key", "Default", "Description"], keys.iter().map(key_row));
     }
-    check_page("configuration.md", "src/config/example.toml", &page);
+    check_page("configuration.md", "crates/config/src/example.toml", &page);
 }
 
 #[test]

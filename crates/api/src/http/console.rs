@@ -15,18 +15,8 @@ use tokio::time::MissedTickBehavior;
 pub(crate) use self::history::{HISTORY_PATH, TelemetrySampleHistory};
 pub(crate) use self::sample::{PreviousTelemetrySample, sample};
 
-/// Name of the built-in stream that carries the console's telemetry samples. It is not durable and appears in no
-/// listing.
-pub const CONSOLE_STREAM: &str = "_console";
-
 /// Interval between two telemetry samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Returns true for built-in streams, which are hidden from `/stats` and from the stream list of close code 4404.
-#[must_use]
-pub fn is_internal_stream(name: &str) -> bool {
-    name == CONSOLE_STREAM
-}
 
 /// Spawns a task that samples the telemetry every second, appends the sample to `history` and passes it to `publish`.
 /// Each sample also carries `stats_path`.

@@ -8,8 +8,7 @@ use axum::http::{Request, Uri};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use streamcast_auth::{AuthAction, AuthResource, Principal};
-
-use super::console::is_internal_stream;
+use streamcast_proto::is_internal_stream;
 
 /// Access rules of the program that embeds the broker, in place of a policy file.
 ///

@@ -28,7 +28,6 @@ pub(crate) mod settings;
 #[cfg(test)]
 mod tests;
 
-pub use console::{CONSOLE_STREAM, is_internal_stream};
 pub use host::{Authorization, HostAuthorization, HostHttpSettings};
 pub use response::HttpServerError;
 pub use routes::is_reserved_path;

@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
+use streamcast_proto::{RetentionPolicy, RetentionUpdate};
 use streamcast_sys::{failpoint, now_us, release_disk_reserve, remove_durable, should_log_blocker};
 use streamcast_table::{CommitOptions, IcebergTable, TableLayout, delete_table};
 
@@ -21,8 +22,7 @@ use super::timestamp::format_iso8601;
 use crate::MetadataError;
 use crate::metadata::{
     ExpiredLogAwaitingDeletion, FinishedLogMetadata, MetadataCopyWriteOrder, MetadataStore, MetadataVersion,
-    PendingRetentionDeletion, RetentionPolicy, RetentionUpdate, StatisticsManifestUpdate, StreamMetadata,
-    file_uri_to_path, is_inside,
+    PendingRetentionDeletion, StatisticsManifestUpdate, StreamMetadata, file_uri_to_path, is_inside,
 };
 
 /// Result of one retention pass.

@@ -200,8 +200,8 @@ fn retention_expires_rows_before_deleting_them() {
     load(&mut root, &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
     root.migrate("r", &second_schema(), None).expect("migrated");
     assert_eq!(root.retention_pass("r").expect("nothing set"), RetentionOutcome::Unchanged);
-    root.retain("r", crate::RetentionUpdate::max_age(Some(1))).expect("set");
-    let preview = root.preview_retention("r", crate::RetentionUpdate::default()).expect("checked");
+    root.retain("r", streamcast_proto::RetentionUpdate::max_age(Some(1))).expect("set");
+    let preview = root.preview_retention("r", streamcast_proto::RetentionUpdate::default()).expect("checked");
     let cut = RetentionOutcome::Expired { floor: 6, dropped: vec!["r".to_owned()] };
     assert_eq!(preview, cut);
     assert_eq!(root.retention_pass("r").expect("expired"), cut);
@@ -209,7 +209,7 @@ fn retention_expires_rows_before_deleting_them() {
     assert!(path.join("r/r").exists());
     let report = root.report("r").expect("present");
     assert_eq!((report.pending_floor, report.logs.len()), (Some(6), 1));
-    root.retain("r", crate::RetentionUpdate::max_age(None)).expect("for ever");
+    root.retain("r", streamcast_proto::RetentionUpdate::max_age(None)).expect("for ever");
     assert_eq!(root.report("r").expect("present").retention.max_age_us, None);
 }
 

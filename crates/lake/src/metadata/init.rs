@@ -9,7 +9,9 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use serde_json::Value;
 use streamcast_journal::was_copied_before_upgrade;
-use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, is_s3_uri, json};
+use streamcast_proto::{
+    DiagnosticDisplayExt as _, JournalStreamMetadata, RetentionPolicy, RetentionUpdate, is_s3_uri, json,
+};
 use streamcast_store::{StoreError, local_uri};
 use streamcast_sys::{block_on, create_dir_durable, is_empty_directory, is_missing_or_empty};
 use streamcast_table::OwnerFencingToken;
@@ -21,7 +23,6 @@ use super::model::{LiveLogMetadata, StreamMetadata, system_schema};
 use super::relocation::{
     TABLE_VERSION_HINT, check_sibling_directories, external_prefix, has_table, is_inside_foreign_log_dir, relocate,
 };
-use super::retention_policy::{RetentionPolicy, RetentionUpdate};
 use super::store::{MetadataCopyWriteOrder, MetadataStore, MetadataVersion, StatisticsManifestUpdate};
 use super::stream_directory::{find_conflicting_file, find_nonempty_file};
 use super::uri::file_uri_to_path;

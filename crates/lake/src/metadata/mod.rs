@@ -17,7 +17,6 @@ pub(crate) mod model;
 pub(crate) mod publisher_files;
 pub(crate) mod relocation;
 pub(crate) mod remove;
-pub(crate) mod retention_policy;
 pub(crate) mod staleness;
 pub(crate) mod store;
 pub(crate) mod stream_directory;
@@ -39,7 +38,6 @@ pub use model::{
 pub(crate) use model::{log_number, system_schema};
 pub(crate) use publisher_files::PublisherFiles;
 pub(crate) use relocation::{data_root_has_stream, has_table, is_inside, is_inside_log_dir};
-pub use retention_policy::{RetentionPolicy, RetentionUpdate};
 pub(crate) use staleness::{MetadataStaleness, ignore_corrupt_metadata};
 pub(crate) use store::{MetadataCopyWriteOrder, StatisticsManifestUpdate};
 pub use store::{MetadataStore, MetadataVersion};

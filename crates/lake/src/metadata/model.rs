@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use streamcast_proto::{Schema, is_s3_uri, json};
+use streamcast_proto::{RetentionPolicy, Schema, is_s3_uri, json};
 use streamcast_table::OwnerFencingToken;
 
 use super::error::MetadataError;
 use super::format_version::FormatVersionField;
 use super::init::join_uri;
-use super::retention_policy::RetentionPolicy;
 
 /// Format version of the metadata of an active stream.
 const FORMAT: u32 = 2;

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use streamcast_proto::RetentionPolicy;
 use streamcast_table::OwnerFencingToken;
 
 use super::relocation::has_table;
@@ -10,7 +11,6 @@ use crate::metadata::error::MetadataError;
 use crate::metadata::files;
 use crate::metadata::location::check_may_replace;
 use crate::metadata::model::StreamMetadata;
-use crate::metadata::retention_policy::RetentionPolicy;
 use crate::metadata::store::{MetadataStore, MetadataVersion};
 use crate::ownership::store::owner_copy_dir;
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::FutureExt as _;
-use streamcast_proto::{DiagnosticDisplayExt as _, is_s3_uri};
+use streamcast_proto::{DiagnosticDisplayExt as _, RetentionPolicy, is_s3_uri};
 use streamcast_store::check_mounted;
 use streamcast_sys::may_exist;
 use streamcast_table::read_manifest_parquet;
@@ -18,7 +18,6 @@ use super::error::MetadataError;
 use super::files::{self, MetadataPaths};
 use super::location::{MetadataLocation, VersionHintPrecondition, check_may_replace};
 use super::model::StreamMetadata;
-use super::retention_policy::RetentionPolicy;
 use super::staleness::ignore_corrupt_metadata;
 
 /// Order in which a metadata commit writes the data root and the copy next to the tables.

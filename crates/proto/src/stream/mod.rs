@@ -7,4 +7,5 @@ pub(crate) mod name;
 pub(crate) mod offsets;
 pub(crate) mod record;
 pub(crate) mod replay;
+pub(crate) mod retention;
 pub(crate) mod time_bound;

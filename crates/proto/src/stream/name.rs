@@ -25,8 +25,15 @@ pub const DATA_ROOT_FILES: [&str; 14] = [
 /// deletion creates it. The leading dot prevents a clash with a stream name.
 pub const TRASH_DIRECTORY: &str = ".deleted";
 
-/// Name of the console's internal stream.
-const CONSOLE_STREAM: &str = "_console";
+/// Name of the built-in stream that carries the console's telemetry samples. It is not durable and appears in no
+/// listing.
+pub const CONSOLE_STREAM: &str = "_console";
+
+/// Returns true for built-in streams, which are hidden from `/stats` and from the stream list of close code 4404.
+#[must_use]
+pub fn is_internal_stream(name: &str) -> bool {
+    name == CONSOLE_STREAM
+}
 
 /// Error returned when a name is not valid for a durable stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]

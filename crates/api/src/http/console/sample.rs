@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Instant, SystemTime};
 
 use serde_json::{Map, Value, json};
+use streamcast_proto::is_internal_stream;
 use streamcast_sys::{
     BrokerTelemetry, ReplicationCounters, ShardCounters, StreamCounters, WebSocketCloseCause, WriterCounters,
 };
 
-use super::is_internal_stream;
 use super::percentile::{HistogramBucketCounts, counts, difference, percentile};
 use crate::http::monitoring::process;
 use crate::http::monitoring::process::{ProcessStats, ThreadStats};
@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn only_the_busiest_streams_are_listed_and_internal_ones_never() {
         let telemetry = BrokerTelemetry::new(1);
-        telemetry.add_stream(Arc::new(StreamCounters::new(super::super::CONSOLE_STREAM, false, None)));
+        telemetry.add_stream(Arc::new(StreamCounters::new(streamcast_proto::CONSOLE_STREAM, false, None)));
         let busy = Arc::new(StreamCounters::new("busy", false, None));
         for number in 0..MAX_LISTED_STREAMS + 10 {
             telemetry.add_stream(Arc::new(StreamCounters::new(&format!("s{number}"), false, None)));

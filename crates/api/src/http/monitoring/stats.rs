@@ -6,7 +6,6 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use serde::Serialize;
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
 
-use crate::http::console;
 
 #[derive(Serialize)]
 struct StatsResponseBody<'a> {
@@ -38,7 +37,8 @@ pub(crate) fn document(
     now: Instant,
 ) -> serde_json::Result<String> {
     let streams = telemetry.streams();
-    let listed = streams.iter().filter(|stream| !console::is_internal_stream(&stream.name) && visible(&stream.name));
+    let listed =
+        streams.iter().filter(|stream| !streamcast_proto::is_internal_stream(&stream.name) && visible(&stream.name));
     serde_json::to_string(&StatsResponseBody {
         served_at: unix_s(wall),
         streams: listed.map(|stream| entry(stream, now)).collect(),
@@ -87,7 +87,7 @@ mod tests {
         let mut live = StreamCounters::new("lv", false, None);
         live.started = (UNIX_EPOCH + Duration::from_millis(100_250), began);
         telemetry.add_stream(Arc::new(durable));
-        telemetry.add_stream(Arc::new(StreamCounters::new(console::CONSOLE_STREAM, false, None)));
+        telemetry.add_stream(Arc::new(StreamCounters::new(streamcast_proto::CONSOLE_STREAM, false, None)));
         telemetry.add_stream(Arc::new(live));
         let wall = UNIX_EPOCH + Duration::from_secs(105);
         assert_eq!(

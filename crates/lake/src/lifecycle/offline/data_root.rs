@@ -10,11 +10,10 @@ use streamcast_journal::{
     Command, JOURNAL_FILE, Journal, JournalAccess, JournalError, JournalHandle, JournalSettings,
     LostAcknowledgedOffsetRange, ROOT_LOCK_FILE, open_journal, open_journal_for_repair,
 };
-use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, check_durable_name};
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, RetentionUpdate, Schema, check_durable_name};
 use streamcast_sys::now_us;
 use streamcast_table::TableLayout;
 
-use crate::RetentionUpdate;
 use crate::catalog::CATALOG_FILE;
 use crate::lifecycle::bulk_load::{
     BulkLoadError, BulkLoadProgress, BulkLoadRequest, BulkLoadTarget, CommittedBulkLoadRange,

@@ -1,14 +1,12 @@
 //! Stream status reports and one-shot maintenance for offline commands.
 
 use streamcast_journal::{Command, JournalAccess};
-
-use streamcast_proto::JournalStreamMetadata;
+use streamcast_proto::{JournalStreamMetadata, RetentionPolicy, RetentionUpdate};
 
 use super::data_root::{DataRoot, OfflineDataRoot};
 use crate::catalog::LogFileListView;
 use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::retention::RetentionOutcome;
-use crate::metadata::{RetentionPolicy, RetentionUpdate};
 
 /// Offsets, retention and logs of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,10 +1,10 @@
 //! Tests that retention expires exactly the rows that are too old or beyond the size limit.
 
+use streamcast_proto::RetentionUpdate;
 use streamcast_table::IcebergTable;
 
 use super::purges::next_log;
 use super::*;
-use crate::RetentionUpdate;
 use crate::lifecycle::retention::{preview_retention, run_retention};
 use crate::lifecycle::{OfflineDataRoot, RetentionOutcome, expire_rows};
 use crate::maintenance::gc::cleanup;

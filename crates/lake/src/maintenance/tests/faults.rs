@@ -51,7 +51,7 @@ fn retention_skips_files_with_commit_in_doubt() {
     fixture(dir.path(), &[], None, true).flush();
     OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default())
         .expect("opens")
-        .retain("t", crate::RetentionUpdate::max_age(Some(1)))
+        .retain("t", streamcast_proto::RetentionUpdate::max_age(Some(1)))
         .expect("set");
     append(dir.path(), &[], 11..311);
     let env = fixture(dir.path(), &[], None, true);

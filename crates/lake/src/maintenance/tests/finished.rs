@@ -45,7 +45,7 @@ fn rows_expired_before_retirement_are_deleted() {
     env.flush();
     drop(env);
     let mut root = OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default()).expect("opens");
-    root.retain("t", crate::RetentionUpdate::max_age(Some(1))).expect("set");
+    root.retain("t", streamcast_proto::RetentionUpdate::max_age(Some(1))).expect("set");
     drop(root);
     let env = fixture(dir.path(), &[], None, true);
     let context = env.lake.context();
@@ -335,7 +335,7 @@ fn restore_completes_interrupted_table_deletion() {
     fixture(&first, &[], Some(&published), true).flush();
     let mut root = restore_at(&dir.path().join("former"), &published);
     next_log(&mut root);
-    root.retain("t", crate::RetentionUpdate::max_age(Some(1))).expect("set");
+    root.retain("t", streamcast_proto::RetentionUpdate::max_age(Some(1))).expect("set");
     assert!(matches!(root.retention_pass("t").expect("expired"), RetentionOutcome::Expired { .. }));
     let opened = root.lake().block_on(IcebergTable::open(root.lake().store(), &format!("{published}/t/t")));
     let last = std::path::PathBuf::from(&opened.expect("read").expect("a table").metadata_uri()["file://".len()..]);

@@ -100,7 +100,9 @@ fn bucket_retention_waits_for_permit_without_stream_locks() {
     let (context, stream) = (env.lake.context(), env.lake.stream_state("u"));
     env.lake.block_on(async {
         let store = metadata::MetadataStore::new(&context.root, "u", None);
-        crate::lifecycle::set_retention(&store, "u", crate::RetentionUpdate::max_age(Some(1))).await.expect("set");
+        crate::lifecycle::set_retention(&store, "u", streamcast_proto::RetentionUpdate::max_age(Some(1)))
+            .await
+            .expect("set");
         let _others = context.bucket_retention_permits.acquire_many(2).await;
         let mut waiting = std::pin::pin!(cleanup::apply_retention(&context, &stream));
         assert!((&mut waiting).now_or_never().is_none());

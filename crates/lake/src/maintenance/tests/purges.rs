@@ -317,7 +317,7 @@ fn rows_of_a_log_that_retention_has_dropped_are_purged_when_its_files_are_delete
     fixture(dir.path(), &[], None, true).flush();
     let mut root = OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default()).expect("opens");
     next_log(&mut root);
-    root.retain("t", crate::RetentionUpdate::max_age(Some(1))).expect("set");
+    root.retain("t", streamcast_proto::RetentionUpdate::max_age(Some(1))).expect("set");
     assert!(matches!(root.retention_pass("t").expect("expired"), RetentionOutcome::Expired { floor: 301, .. }));
     drop(root);
     append(dir.path(), &[], 301..311);
@@ -370,7 +370,7 @@ fn purge_stays_pending_during_retention_deletion() {
     fixture(dir.path(), &[], None, true).flush();
     OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default())
         .expect("opens")
-        .retain("t", crate::RetentionUpdate::max_age(Some(1)))
+        .retain("t", streamcast_proto::RetentionUpdate::max_age(Some(1)))
         .expect("set");
     erase(dir.path(), &[], Vec::new());
     let env = fixture_with(dir.path(), &[], None, true, no_snapshot_retention());

@@ -152,7 +152,7 @@ fn retention_expires_nothing_early_without_hint() {
         publish_commits(dir.path(), 2);
         OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default())
             .expect("opens")
-            .retain("t", crate::RetentionUpdate::max_age(Some(3_600_000_000)))
+            .retain("t", streamcast_proto::RetentionUpdate::max_age(Some(3_600_000_000)))
             .expect("set");
         lose(dir.path());
         let env = fixture(dir.path(), &[], None, true);

@@ -369,7 +369,8 @@ fn commits_are_compared_numbered_and_pruned() {
     let mut current = first.clone();
     let bytes = write_manifest_parquet(&[]).expect("a manifest");
     for number in 0..14_i64 {
-        let metadata = StreamMetadata { retention: crate::RetentionPolicy::by_age(number), ..current.metadata.clone() };
+        let metadata =
+            StreamMetadata { retention: streamcast_proto::RetentionPolicy::by_age(number), ..current.metadata.clone() };
         let manifest =
             if number == 3 { StatisticsManifestUpdate::Replace(bytes.clone()) } else { StatisticsManifestUpdate::Keep };
         current = run(store.commit(metadata, manifest, Some(&current), MetadataCopyWriteOrder::DataRootFirst).boxed())
@@ -400,7 +401,8 @@ fn commits_are_compared_numbered_and_pruned() {
     // The manifest is deleted once no retained version references it.
     let mut current = last;
     for number in 0..10 {
-        let metadata = StreamMetadata { retention: crate::RetentionPolicy::by_age(number), ..current.metadata.clone() };
+        let metadata =
+            StreamMetadata { retention: streamcast_proto::RetentionPolicy::by_age(number), ..current.metadata.clone() };
         current = run(store
             .commit(metadata, StatisticsManifestUpdate::Keep, None, MetadataCopyWriteOrder::DataRootFirst)
             .boxed())
@@ -419,7 +421,8 @@ fn the_newest_versions_are_kept_when_their_numbers_get_a_sixth_digit() {
     fs::write(folder.join(files::VERSION_HINT_FILE), late).expect("written");
     let store = MetadataStore::new(dir.path(), "trades", None);
     for number in 1..=12_i64 {
-        let metadata = StreamMetadata { retention: crate::RetentionPolicy::by_age(number), ..metadata.clone() };
+        let metadata =
+            StreamMetadata { retention: streamcast_proto::RetentionPolicy::by_age(number), ..metadata.clone() };
         let commit =
             store.commit(metadata, StatisticsManifestUpdate::Keep, None, MetadataCopyWriteOrder::DataRootFirst).boxed();
         commit.now_or_never().expect("ready").expect("written");

@@ -5,12 +5,12 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use miette::Diagnostic;
+use streamcast_proto::TypeErasedDiagnostic;
 use toml::de::DeTable;
 
 use super::error::{ConfigError, SourceFile};
 use super::file;
 use super::model::BrokerConfig;
-use crate::error_report::TypeErasedDiagnostic;
 
 /// Identifies the configuration key that an error is attributed to.
 #[derive(Debug, Clone, PartialEq, Eq)]

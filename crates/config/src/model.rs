@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use streamcast_auth::QuotaConfig;
-use streamcast_lake::RetentionUpdate;
+use streamcast_proto::RetentionUpdate;
 use streamcast_shards::IoBackend;
 use streamcast_sys::CpuAffinityOptions;
 
@@ -93,7 +93,7 @@ pub struct BrokerConfig {
 
 impl BrokerConfig {
     /// Names the settings in which `new` differs, other than the streams. A reload does not apply them.
-    pub(crate) fn keys_needing_restart(&self, new: &Self) -> Vec<&'static str> {
+    pub fn keys_needing_restart(&self, new: &Self) -> Vec<&'static str> {
         macro_rules! differing {
             ($($field:ident),*) => {{
                 // The pattern makes the compiler check that the list is complete.
@@ -338,7 +338,7 @@ impl StreamConfig {
 
     /// Returns the settings of a durable stream that has no `[[stream]]` section or control API declaration. Its replays
     /// read the published table, because no setting could enable that.
-    pub(crate) fn undeclared(name: impl Into<String>, schema: Option<serde_json::Value>) -> Self {
+    pub fn undeclared(name: impl Into<String>, schema: Option<serde_json::Value>) -> Self {
         Self { durable: true, replay_published: true, ..Self::new(name, schema) }
     }
 }

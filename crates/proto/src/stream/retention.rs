@@ -16,6 +16,12 @@ pub struct RetentionPolicy {
 }
 
 impl RetentionPolicy {
+    /// A policy with only a maximum age.
+    #[must_use]
+    pub fn by_age(max_age_us: i64) -> Self {
+        Self { max_age_us: Some(max_age_us), max_bytes: None }
+    }
+
     /// Whether the policy keeps every row.
     #[must_use]
     pub fn is_unlimited(self) -> bool {
@@ -33,6 +39,12 @@ pub struct RetentionUpdate {
 }
 
 impl RetentionUpdate {
+    /// An update of only the maximum age.
+    #[must_use]
+    pub fn max_age(max_age_us: Option<i64>) -> Self {
+        Self { max_age_us: Some(max_age_us), max_bytes: None }
+    }
+
     /// Whether the update names no limit.
     #[must_use]
     pub fn is_empty(self) -> bool {
@@ -52,21 +64,5 @@ impl RetentionUpdate {
             max_age_us: self.max_age_us.unwrap_or(policy.max_age_us),
             max_bytes: self.max_bytes.unwrap_or(policy.max_bytes),
         }
-    }
-}
-
-#[cfg(test)]
-impl RetentionPolicy {
-    /// A policy with only a maximum age.
-    pub(crate) fn by_age(max_age_us: i64) -> Self {
-        Self { max_age_us: Some(max_age_us), max_bytes: None }
-    }
-}
-
-#[cfg(test)]
-impl RetentionUpdate {
-    /// An update of only the maximum age.
-    pub(crate) fn max_age(max_age_us: Option<i64>) -> Self {
-        Self { max_age_us: Some(max_age_us), max_bytes: None }
     }
 }

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use streamcast_lake::RetentionUpdate;
+use streamcast_proto::RetentionUpdate;
 
 /// Duration units and their length in seconds.
 const DURATION_UNITS: [(&str, f64); 7] =
@@ -30,7 +30,7 @@ const MAX_BYTES_RANGE: RangeInclusive<u64> = 1..=1 << 50;
 
 /// A retention limit, or `None` for the word `none`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Limit<T>(pub Option<T>);
+pub struct Limit<T>(pub Option<T>);
 
 /// Splits `1.5 GiB` into the number and the unit.
 fn split_unit(text: &str) -> (&str, &str) {
@@ -57,7 +57,7 @@ pub(super) fn parse_size(text: &str) -> Option<u64> {
 }
 
 /// Formats a size with the largest unit that divides it exactly.
-pub(crate) fn format_size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     let (name, unit) =
         SIZE_UNITS.iter().find(|(_, unit)| bytes >= *unit && bytes.is_multiple_of(*unit)).unwrap_or(&("B", 1));
     format!("{}{name}", bytes / unit)
@@ -67,7 +67,7 @@ pub(crate) fn format_size(bytes: u64) -> String {
 ///
 /// # Errors
 /// Returns a message for clap if the unit is missing or the duration is out of range.
-pub(crate) fn parse_max_age(text: &str) -> Result<Limit<Duration>, String> {
+pub fn parse_max_age(text: &str) -> Result<Limit<Duration>, String> {
     match parse_seconds(text) {
         Some(seconds) if MAX_AGE_RANGE_S.contains(&seconds) => Ok(Limit(Some(Duration::from_secs_f64(seconds)))),
         _ if text == "none" => Ok(Limit(None)),
@@ -79,7 +79,7 @@ pub(crate) fn parse_max_age(text: &str) -> Result<Limit<Duration>, String> {
 ///
 /// # Errors
 /// Returns a message for clap if the unit is unknown or the size is out of range.
-pub(crate) fn parse_max_bytes(text: &str) -> Result<Limit<u64>, String> {
+pub fn parse_max_bytes(text: &str) -> Result<Limit<u64>, String> {
     match parse_size(text) {
         Some(bytes) if MAX_BYTES_RANGE.contains(&bytes) => Ok(Limit(Some(bytes))),
         _ if text == "none" => Ok(Limit(None)),
@@ -88,7 +88,7 @@ pub(crate) fn parse_max_bytes(text: &str) -> Result<Limit<u64>, String> {
 }
 
 /// Builds a retention update from parsed limits. An absent limit keeps its stored value.
-pub(crate) fn retention_update(max_age: Option<Limit<Duration>>, max_bytes: Option<Limit<u64>>) -> RetentionUpdate {
+pub fn retention_update(max_age: Option<Limit<Duration>>, max_bytes: Option<Limit<u64>>) -> RetentionUpdate {
     RetentionUpdate {
         max_age_us: max_age.map(|Limit(age)| age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX))),
         max_bytes: max_bytes.map(|Limit(bytes)| bytes),

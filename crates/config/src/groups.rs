@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use http::Uri;
 use serde::Deserialize;
-use streamcast_api::axum::http::Uri;
-use streamcast_api::is_internal_stream;
-use streamcast_proto::is_s3_uri;
+use streamcast_proto::{is_internal_stream, is_s3_uri};
 use toml::Spanned;
 
 use super::document::ParsedTomlConfig;
@@ -83,12 +82,12 @@ impl ReplicationConfig {
 
     /// URL of the group whose secret the nodes of all groups use. It is the last one, which matches every name, so the
     /// secret stays the same when groups are added.
-    pub(crate) fn secret_url(&self) -> &str {
+    pub fn secret_url(&self) -> &str {
         self.groups.last().map_or(&self.url, |group| &group.url)
     }
 
     /// Time that the node called `node` leaves to the preferred leader before it claims the log.
-    pub(crate) fn claim_delay(&self, node: &str) -> Duration {
+    pub fn claim_delay(&self, node: &str) -> Duration {
         let own = self.groups.iter().find(|group| group.url == self.url);
         match own.and_then(|group| group.preferred_leader.as_deref()) {
             Some(preferred) if preferred != node => UNPREFERRED_CLAIM_DELAY,
@@ -116,7 +115,7 @@ impl ReplicationConfig {
 
 impl BrokerConfig {
     /// Returns the replication group that serves `stream`, unless that is this node's own.
-    pub(crate) fn foreign_group(&self, stream: &str) -> Option<&ReplicationGroupConfig> {
+    pub fn foreign_group(&self, stream: &str) -> Option<&ReplicationGroupConfig> {
         self.replication.as_ref()?.foreign_group(stream)
     }
 }
@@ -159,7 +158,7 @@ mod tests {
         [[stream]]\nname = 'eu.trades'\n[[stream]]\nname = 'us.trades'\n";
 
     fn parse(text: &str) -> BrokerConfig {
-        crate::config::file::parse(Path::new("streamcast.toml"), text).unwrap()
+        crate::file::parse(Path::new("streamcast.toml"), text).unwrap()
     }
 
     #[test]

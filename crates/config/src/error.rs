@@ -5,8 +5,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use miette::Diagnostic;
-
-use crate::error_report::TypeErasedDiagnostic;
+use streamcast_proto::TypeErasedDiagnostic;
 
 /// An invalid configuration. Displays as one line, such as `streamcast.toml:12:1: ...`; [`ConfigError::excerpt`] shows
 /// the source line.
@@ -130,7 +129,7 @@ fn excerpt(line: &str, number: usize, column: usize, width: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::ConfigErrorKind;
+    use crate::ConfigErrorKind;
 
     fn at(text: &str, span: Range<usize>) -> ConfigError {
         SourceFile { path: Path::new("f.toml"), text }.error(span, &ConfigErrorKind::NotUtf8)

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
-use streamcast_proto::{Schema, check_durable_name, resolve_stream_key};
+use streamcast_proto::{Schema, TypeErasedDiagnostic, check_durable_name, resolve_stream_key};
 use toml::de::DeValue;
 use toml::{Spanned, Value};
 
@@ -18,7 +18,6 @@ use super::problem::{ConfigErrorKind, abbreviate};
 use super::schema::{object_from_toml, parse_json, parse_json_file};
 use super::units::{Limit, retention_update};
 use super::values::{BoundedBytes, BoundedInt, SpannedTomlTable, TomlTable, convert_value, keyword, read_section};
-use crate::error_report::TypeErasedDiagnostic;
 
 /// Maximum length of a stream name, in bytes. Names of durable streams have stricter rules.
 const MAX_NAME_BYTES: usize = 255;

@@ -18,7 +18,7 @@ pub const EXAMPLE_CONFIG: &str = include_str!("example.toml");
 ///
 /// # Errors
 /// Fails if the file is unreadable or not valid JSON; the error has the line and column.
-pub(crate) fn load_schema(path: &Path) -> Result<Value, ConfigError> {
+pub fn load_schema(path: &Path) -> Result<Value, ConfigError> {
     schema::parse_json_file(path, &file::read_text(path)?)
 }
 
@@ -32,7 +32,7 @@ impl BrokerConfig {
     }
 
     /// A copy in which `stream` replaces any declaration of the same name.
-    pub(crate) fn with_stream(&self, stream: super::StreamConfig) -> Self {
+    pub fn with_stream(&self, stream: super::StreamConfig) -> Self {
         let mut config = self.clone();
         config.streams.retain(|other| other.name != stream.name);
         config.streams.push(stream);

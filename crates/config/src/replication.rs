@@ -174,7 +174,7 @@ fn node_url(document: &ParsedTomlConfig<'_>, key: &'static str, url: &Spanned<St
 
 impl BrokerConfig {
     /// Gives a replicated broker its default table locations, which are below the group's URL.
-    pub(crate) fn place_tables_in_group(&mut self) {
+    pub fn place_tables_in_group(&mut self) {
         let Some(replication) = &self.replication else { return };
         let default = self.published.get_or_insert_with(|| replication.table_prefix());
         for profile in self.registry.iter_mut().flat_map(|registry| &mut registry.profiles) {

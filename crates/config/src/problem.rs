@@ -6,7 +6,8 @@ use std::path::PathBuf;
 
 /// The cause of a [`ConfigError`](super::ConfigError), without its position in the file.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
-pub(crate) enum ConfigErrorKind {
+#[expect(missing_docs, reason = "the message of each variant describes it")]
+pub enum ConfigErrorKind {
     #[error("cannot read the file: {0}")]
     #[diagnostic(code(config_unreadable), help("Check the file's path and permissions."))]
     Unreadable(io::Error),

@@ -39,7 +39,7 @@ const MAX_FILE_BYTES: u64 = 4 << 20;
 const MAX_TRANSPORT_BYTES: u64 = 1 << 27;
 
 /// Highest CPU number that Linux supports on x86-64.
-pub(crate) const MAX_CORE: usize = 8_191;
+pub const MAX_CORE: usize = 8_191;
 
 /// The top-level keys of the configuration file, as written.
 #[derive(Deserialize)]
@@ -279,7 +279,7 @@ fn resolve_log(document: &ParsedTomlConfig<'_>, log: Spanned<LoggingTomlValue>) 
 ///
 /// # Errors
 /// Fails if `text` is not a CPU list.
-pub(crate) fn parse_cores(text: &str) -> Result<String, ConfigError> {
+pub fn parse_cores(text: &str) -> Result<String, ConfigError> {
     parse_core_list(text, &[]).map_err(|error| ConfigError::new(&error))?;
     Ok(text.trim().to_owned())
 }
@@ -288,7 +288,7 @@ pub(crate) fn parse_cores(text: &str) -> Result<String, ConfigError> {
 ///
 /// # Errors
 /// Fails on an unknown name; the advice suggests the closest level.
-pub(crate) fn parse_level(text: &str) -> Result<LogLevel, ConfigError> {
+pub fn parse_level(text: &str) -> Result<LogLevel, ConfigError> {
     let level = LogLevel::ALL.into_iter().find_map(|(name, level)| (name == text).then_some(level));
     level.ok_or_else(|| {
         let hint = did_you_mean(text, &LogLevel::ALL.map(|(name, _)| name));
@@ -300,7 +300,7 @@ pub(crate) fn parse_level(text: &str) -> Result<LogLevel, ConfigError> {
 ///
 /// # Errors
 /// Fails on any other form, including other host names.
-pub(crate) fn parse_listen(text: &str) -> Result<SocketAddr, ConfigError> {
+pub fn parse_listen(text: &str) -> Result<SocketAddr, ConfigError> {
     let numeric = text.strip_prefix("localhost:").map_or_else(|| text.to_owned(), |port| format!("127.0.0.1:{port}"));
     numeric.parse().map_err(|_| ConfigError::new(&ConfigErrorKind::InvalidListenAddress(abbreviate(text))))
 }
@@ -309,7 +309,7 @@ pub(crate) fn parse_listen(text: &str) -> Result<SocketAddr, ConfigError> {
 ///
 /// # Errors
 /// Fails unless it is `*`, `null` or `SCHEME://HOST[:PORT]`.
-pub(crate) fn parse_origin(text: &str) -> Result<String, ConfigError> {
+pub fn parse_origin(text: &str) -> Result<String, ConfigError> {
     match streamcast_auth::is_origin_pattern(text) {
         true => Ok(text.to_owned()),
         false => Err(ConfigError::new(&ConfigErrorKind::InvalidOrigin(abbreviate(text)))),

@@ -4,6 +4,8 @@
 //! positions. Its `resolve` method applies the defaults and the checks that involve several keys. `example.toml`
 //! documents every key, and `docs/reference/configuration.md` is generated from it.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "the rules in clippy.toml are for production code"))]
+
 mod access;
 mod disk;
 mod document;
@@ -29,7 +31,7 @@ mod values;
 pub use access::{AuthConfig, KernelTlsMode, TlsFilesConfig};
 pub use disk::DiskConfig;
 pub use error::ConfigError;
-pub(crate) use file::{MAX_CORE, parse_cores, parse_level, parse_listen, parse_origin};
+pub use file::{MAX_CORE, parse_cores, parse_level, parse_listen, parse_origin};
 pub use groups::ReplicationGroupConfig;
 pub use lake::{S3AccessConfig, TableMaintenanceConfig};
 pub use memory::MemoryConfig;
@@ -37,19 +39,19 @@ pub use model::{
     BrokerConfig, KeepaliveConfig, LogLevel, LoggingConfig, SlowSubscriberPolicy, StatsEndpoint, StreamConfig,
     StreamLimitsConfig,
 };
-pub(crate) use problem::ConfigErrorKind;
+pub use problem::ConfigErrorKind;
 pub use query::QueryConfig;
 pub use registry::{StorageProfile, StreamCompletenessCheckConfig, StreamRegistryConfig};
 pub use relay::RelayConfig;
-pub(crate) use relay::parse_upstream;
+pub use relay::parse_upstream;
 pub use replication::{ReplicationConfig, ReplicationMode};
 pub use setting::{ConfigFile, ConfigKey, ConfigValueError};
 pub use streamcast_auth::{Quota, QuotaConfig, QuotaLimits};
 pub use streamcast_shards::IoBackend;
 pub use streamcast_sys::CpuAffinityOptions;
-pub(crate) use units::{Limit, format_size, parse_max_age, parse_max_bytes, retention_update};
+pub use units::{Limit, format_size, parse_max_age, parse_max_bytes, retention_update};
 pub use validate::EXAMPLE_CONFIG;
-pub(crate) use validate::load_schema;
+pub use validate::load_schema;
 
 #[cfg(test)]
 mod tests;

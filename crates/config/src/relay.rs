@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::Deserialize;
-use streamcast_api::is_internal_stream;
+use streamcast_proto::is_internal_stream;
 use toml::Spanned;
 
 use super::document::ParsedTomlConfig;
@@ -51,7 +51,7 @@ impl RelayConfig {
     }
 
     /// Whether one of the patterns matches `stream`.
-    pub(crate) fn matches(&self, stream: &str) -> bool {
+    pub fn matches(&self, stream: &str) -> bool {
         matches_any(&self.streams, stream)
     }
 }
@@ -60,7 +60,7 @@ impl RelayConfig {
 ///
 /// # Errors
 /// Fails unless it is a WebSocket or HTTP URL without credentials and query.
-pub(crate) fn parse_upstream(text: &str) -> Result<String, ConfigError> {
+pub fn parse_upstream(text: &str) -> Result<String, ConfigError> {
     upstream_url(text).map_err(|problem| ConfigError::new(&problem))
 }
 
@@ -147,7 +147,7 @@ mod tests {
     const RELAY: &str = "[[relay]]\nupstream = ['wss://a:1/feeds/', 'http://b:2']\nstreams = ['eu.*', 'fx']\n";
 
     fn check(text: &str) -> Result<BrokerConfig, String> {
-        let config = crate::config::file::parse(Path::new("streamcast.toml"), text).map_err(|it| it.to_string())?;
+        let config = crate::file::parse(Path::new("streamcast.toml"), text).map_err(|it| it.to_string())?;
         config.check().map(|()| config).map_err(|it| it.to_string())
     }
 
