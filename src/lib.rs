@@ -45,7 +45,7 @@ pub use broker::{
     StreamHandle, StreamStats, Subscription, UpgradeError, block_on,
 };
 pub use cli::{COMMAND_GROUPS, CliExitCode, EXIT_CODES, command as cli_command, main as run_cli};
-pub use streamcast_api::{AdminError, AdminErrorKind, Authorization, SqlError, axum};
+pub use streamcast_api::{Authorization, SqlError, axum};
 pub use streamcast_auth::AuthAction;
 pub use streamcast_config::{
     AuthConfig, BrokerConfig, ConfigError, ConfigFile, ConfigKey, ConfigValueError, CpuAffinityOptions, DiskConfig,
@@ -54,5 +54,6 @@ pub use streamcast_config::{
     S3AccessConfig, SlowSubscriberPolicy, StatsEndpoint, StorageProfile, StreamCompletenessCheckConfig, StreamConfig,
     StreamLimitsConfig, StreamRegistryConfig, TableMaintenanceConfig, TlsFilesConfig,
 };
+pub use streamcast_streams::{AdminError, AdminErrorKind, ServiceError};
 pub use streamcast_sys::AccountingAllocator;
 pub use streamcast_table::IngestOptions;

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::fence;
 
-use streamcast_api::CommitWaiters;
 use streamcast_journal::{AppendOutcome, CommitResultListener, FrameValidationRequest, GroupCommitResult};
 use streamcast_proto::EncodedFrameBatch;
 use streamcast_session::{
     GlobalConnectionId, ServedStreamsSnapshot, SessionInboxMessage, SharedServedStreams, load_end_offset, send_commit,
 };
 use streamcast_shards::{ConnId, ShardCommand, ShardInboxSender};
+use streamcast_streams::CommitWaiters;
 
 /// Limits wake-ups while the journal writer's queue is over half full. Backpressured streams are woken together, once
 /// the writer has completed one publish frame for every 16 of them.

@@ -6,6 +6,7 @@ use streamcast_auth::AuthError;
 use streamcast_journal::JournalError;
 use streamcast_lake::{MetadataError, file_uri_to_path};
 use streamcast_shards::ListenError;
+use streamcast_streams::ServiceError;
 use streamcast_sys::{CpuAssignmentError, PinnedThreadKind, TlsConfigError};
 
 use super::error::BrokerError;
@@ -27,30 +28,41 @@ impl BrokerError {
             Self::Listen(ListenError::Io { .. }) => ConfigKey::Listen,
             Self::ControlAddress(ListenError::Io { .. }) | Self::AddressConflict { .. } => ConfigKey::ControlListen,
             Self::Auth(AuthError::Io { path, .. })
-            | Self::Tls(TlsConfigError::File { path, .. } | TlsConfigError::Pair { key: path, .. })
-            | Self::Journal(JournalError::Io { path, .. })
-            | Self::Lake(MetadataError::Io { path, .. }) => key_with_path(path, config)?,
-            Self::Lake(MetadataError::InvalidDataRoot { .. }) => ConfigKey::Root,
-            Self::Lake(MetadataError::InvalidPrefix { prefix, .. }) => {
-                // An Iceberg table URI was rejected for containing `#` or `?`. The `published` setting is already
-                // checked for those, so blame the stream's name or the data root's path.
-                let part = prefix.split('/').find(|part| part.contains(['#', '?']))?;
-                let is_stream = config.streams.iter().any(|stream| stream.name == part);
-                if is_stream { ConfigKey::stream(part, "name") } else { ConfigKey::Root }
+            | Self::Tls(TlsConfigError::File { path, .. } | TlsConfigError::Pair { key: path, .. }) => {
+                key_with_path(path, config)?
             }
-            Self::Lake(MetadataError::PrefixChanged { stream, .. } | MetadataError::TableExists { stream, .. }) => {
-                ConfigKey::stream(stream, "published")
-            }
-            Self::Lake(MetadataError::PathOccupied { stream, .. }) => ConfigKey::stream(stream, "name"),
-            Self::Journal(JournalError::DeclarationMismatch { name, field, .. }) => ConfigKey::stream(name, field),
-            Self::Schema { name, .. } | Self::Table { name, .. } => ConfigKey::stream(name, "schema"),
-            Self::InvalidKey { name, .. } => ConfigKey::stream(name, "key"),
-            Self::HasLog { name } => ConfigKey::stream(name, "durable"),
-            Self::ReservedName { name } => ConfigKey::stream(name, "name"),
+            Self::Streams(error) => key_of_stream_error(error, config)?,
             _ => return None,
         };
         Some(ConfigValueError::new(key, self))
     }
+}
+
+fn key_of_stream_error(error: &ServiceError, config: &BrokerConfig) -> Option<ConfigKey> {
+    Some(match error {
+        ServiceError::Setting(error) => error.key.clone(),
+        ServiceError::Journal(JournalError::Io { path, .. }) | ServiceError::Lake(MetadataError::Io { path, .. }) => {
+            key_with_path(path, config)?
+        }
+        ServiceError::Lake(MetadataError::InvalidDataRoot { .. }) => ConfigKey::Root,
+        ServiceError::Lake(MetadataError::InvalidPrefix { prefix, .. }) => {
+            // An Iceberg table URI was rejected for containing `#` or `?`. The `published` setting is already
+            // checked for those, so blame the stream's name or the data root's path.
+            let part = prefix.split('/').find(|part| part.contains(['#', '?']))?;
+            let is_stream = config.streams.iter().any(|stream| stream.name == part);
+            if is_stream { ConfigKey::stream(part, "name") } else { ConfigKey::Root }
+        }
+        ServiceError::Lake(MetadataError::PrefixChanged { stream, .. } | MetadataError::TableExists { stream, .. }) => {
+            ConfigKey::stream(stream, "published")
+        }
+        ServiceError::Lake(MetadataError::PathOccupied { stream, .. }) => ConfigKey::stream(stream, "name"),
+        ServiceError::Journal(JournalError::DeclarationMismatch { name, field, .. }) => ConfigKey::stream(name, field),
+        ServiceError::Schema { name, .. } | ServiceError::Table { name, .. } => ConfigKey::stream(name, "schema"),
+        ServiceError::InvalidKey { name, .. } => ConfigKey::stream(name, "key"),
+        ServiceError::HasLog { name } => ConfigKey::stream(name, "durable"),
+        ServiceError::ReservedName { name } => ConfigKey::stream(name, "name"),
+        _ => return None,
+    })
 }
 
 /// Finds the configuration key that names the file or directory `path`, so that an I/O error can be attributed to that

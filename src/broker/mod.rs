@@ -1,14 +1,13 @@
 //! The broker: wires the journal, lake, shards and HTTP server together, and starts and stops them in order.
 
-mod admin;
 mod certificate_watcher;
 mod commit_dispatch;
-mod connections;
 mod disk_guard;
 mod embed;
 mod error;
 mod error_setting;
 mod host;
+mod node_admin;
 mod placement;
 mod preflight;
 mod query;
@@ -17,10 +16,8 @@ mod replication;
 mod root_watchdog;
 mod security;
 mod server;
-mod stream;
 mod upgrade;
 
-pub(crate) use admin::*;
 pub(crate) use embed::check_settings;
 pub use embed::{
     Broker, BrokerBuilder, BrokerHandle, Received, RetentionLimits, StartAt, StreamError, StreamHandle, StreamStats,
@@ -30,11 +27,10 @@ pub use error::BrokerError;
 pub(crate) use host::directories::nearest_directory;
 pub(crate) use host::limits::{check_thread_limit, locked_bytes_needed};
 pub(crate) use host::signals::{ignore_sigxfsz, is_sighup_ignored, with_signals_blocked};
+pub(crate) use node_admin::{BrokerStatus, ReplicationStatus, client_url};
 pub(crate) use preflight::{check_config, config_warnings};
 pub(crate) use query::local_sql_service;
 pub use replication::NodeError;
-pub(crate) use replication::check_not_replicated;
 pub(crate) use server::{ConfigLoader, announce, serve};
-pub(crate) use stream::lake_setup::{accept_loss, open_data_root, store_config};
 pub use upgrade::UpgradeError;
 pub(crate) use upgrade::{UpgradeOutcome, UpgradeRequest, UpgradeStatus, answer_upgrade_check, is_upgrade_check};

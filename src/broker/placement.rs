@@ -8,8 +8,6 @@ use streamcast_api::{RequestRouter, Route, RoutedRequest, Upstream};
 use streamcast_session::ForeignStreamCheck;
 use tokio::sync::watch;
 
-use super::error::BrokerError;
-use super::replication::NodeError;
 use crate::config::{BrokerConfig, ReplicationConfig};
 
 /// Routes the streams of other groups, and leaves every other request to the router of this node's group.
@@ -55,26 +53,4 @@ pub(super) fn route_between_groups(config: &BrokerConfig, own: Arc<dyn RequestRo
 pub(super) fn foreign_stream_check(config: &BrokerConfig) -> Option<ForeignStreamCheck> {
     let config = with_several_groups(config)?;
     Some(Box::new(move |stream| config.foreign_group(stream).is_some()))
-}
-
-/// Refuses a stream of another group.
-///
-/// # Errors
-/// [`NodeError::ForeignStream`].
-pub(super) fn check_own_stream(config: &BrokerConfig, name: &str) -> Result<(), BrokerError> {
-    let Some(group) = config.foreign_group(name) else { return Ok(()) };
-    Err(NodeError::ForeignStream { name: name.to_owned(), url: group.url.clone() }.into())
-}
-
-/// Refuses to restore a stream from the tables at `published` if they are in another group's default location.
-///
-/// # Errors
-/// [`NodeError::ForeignTables`].
-pub(super) fn check_restore_source(config: &BrokerConfig, published: &str) -> Result<(), BrokerError> {
-    let Some(own) = &config.replication else { return Ok(()) };
-    let is_below = |url: &str| format!("{published}/").starts_with(&format!("{url}/tables/"));
-    match own.groups.iter().find(|group| group.url != own.url && is_below(&group.url)) {
-        Some(group) => Err(NodeError::ForeignTables { url: group.url.clone() }.into()),
-        None => Ok(()),
-    }
 }

@@ -6,13 +6,13 @@ use std::path::Path;
 use streamcast_lake::{check_directory_unused, check_new_stream_location, default_table_prefix, file_uri_to_path};
 use streamcast_proto::{Schema, is_s3_uri, schema_warnings};
 use streamcast_shards::{ListenError, bind_listeners};
+use streamcast_streams::{check_name, compile_schema, store_config};
 use streamcast_sys::PanicMonitor;
 
 use super::error::{BrokerError, UnusableSettingError};
 use super::host::directories;
 use super::relay::UpstreamGroup;
 use super::security;
-use super::stream::{build, lake_setup};
 use crate::config::{BrokerConfig, ConfigKey, ConfigValueError, StreamConfig};
 
 /// Validates the policy, keys, certificates, directories and stream schemas that `config` names, without changing
@@ -31,9 +31,9 @@ pub(crate) fn check_config(config: &BrokerConfig) -> Result<(), BrokerError> {
     // name is used, so that the check runs even if no stream is configured.
     default_table_prefix(&root, "stream", "stream")?;
     for declared in &config.streams {
-        build::check_name(declared)?;
+        check_name(declared)?;
         let is_new = !root.join(&declared.name).exists();
-        build::compile_schema(declared, is_new)?;
+        compile_schema(declared, is_new)?;
         if declared.durable {
             default_table_prefix(&root, &declared.name, &declared.name)?;
             if is_new {
@@ -113,7 +113,7 @@ fn unusable_table_locations(config: &BrokerConfig) -> impl Iterator<Item = Confi
         let published = published.as_deref()?;
         let key = ConfigKey::stream(name, "published");
         if is_s3_uri(published) {
-            Some(ConfigValueError::new(key, &lake_setup::store_config(config).s3_for(published).check().err()?))
+            Some(ConfigValueError::new(key, &store_config(config).s3_for(published).check().err()?))
         } else if root.join(name).exists() {
             None
         } else {
@@ -135,7 +135,7 @@ fn unusable_profiles(config: &BrokerConfig) -> impl Iterator<Item = ConfigValueE
                 let source = directories::check_writable(&path).err()?;
                 UnusableSettingError::NotWritable { path, role: "the table directory", source }.for_key(key)
             }
-            None => ConfigValueError::new(key, &lake_setup::store_config(config).s3_for(published).check().err()?),
+            None => ConfigValueError::new(key, &store_config(config).s3_for(published).check().err()?),
         })
     })
 }

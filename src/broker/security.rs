@@ -8,12 +8,12 @@ use streamcast_replication::read_or_create_secret;
 use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, RustlsRecordLayer, TlsFiles};
 use streamcast_shards::TlsMode;
 use streamcast_store::ObjectStoreClient;
+use streamcast_streams::store_config;
 use streamcast_sys::{BackgroundNiceLevel, PanicMonitor, ThreadCpuAssignment};
 
 use super::certificate_watcher::CertificateWatcher;
 use super::error::BrokerError;
 use super::server::enter_background;
-use super::stream::lake_setup::store_config;
 use crate::config::{BrokerConfig, KernelTlsMode};
 
 /// Builds the authenticator for `config`. With a registry but no policy, only loopback clients may use the control API.

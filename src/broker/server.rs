@@ -13,6 +13,8 @@ mod reload;
 mod setup;
 mod shutdown;
 #[cfg(test)]
+mod stream_tests;
+#[cfg(test)]
 mod tests;
 mod upgrade;
 
@@ -22,10 +24,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use streamcast_api::{
-    ADMIN_SOCKET_FILE, AdminSocketPath, BrokerStreamManager, CommitWaiters, HttpBatchApiBackend, HttpServerHandle,
-    StreamRegistry,
-};
+use streamcast_api::{ADMIN_SOCKET_FILE, AdminSocketPath, HttpServerHandle};
 use streamcast_auth::Authenticator;
 use streamcast_journal::{JournalWriter, ReaderPool, StorageFaultWatch};
 use streamcast_lake::{CATALOG_FILE, TableMaintenanceService};
@@ -33,6 +32,10 @@ use streamcast_proto::is_internal_stream;
 use streamcast_seek::SeekService;
 use streamcast_session::{ReloadableTlsConfig, SessionDependencies, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ListenError, ShardCommand, ShardHandle, ShardInbox, shard_inbox};
+use streamcast_streams::{
+    BrokerAdmin, BrokerStreamManager, CommitWaiters, HttpBatchApiBackend, StartupStreams, StreamManager,
+    StreamRegistry, new_registry, recover_registry,
+};
 use streamcast_sys::{
     BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment, enable_throttle, lower_thread_priority,
     try_pin_current_thread,
@@ -43,7 +46,6 @@ pub(crate) use self::main_loop::{announce, serve};
 use self::recovery::RecoveredRoot;
 pub(crate) use self::reload::ConfigLoader;
 use self::setup::{ProcessSetup, ShardLauncher};
-use super::admin::{BrokerAdmin, client_url};
 use super::certificate_watcher::CertificateWatcher;
 use super::commit_dispatch::CommitToShardsDispatcher;
 use super::disk_guard::DiskGuard;
@@ -52,12 +54,10 @@ use super::error::BrokerError;
 use super::host::limits;
 use super::host::sockets::{BoundSockets, RetainedListeners};
 use super::host::unix_socket::UnixSocketListener;
+use super::node_admin::{BrokerNodeAdmin, client_url};
 use super::query::broker_sql_service;
 use super::replication::{NodeRouter, ReplicationNode};
 use super::root_watchdog::DataRootWatchdog;
-use super::stream::build::StartupStreams;
-use super::stream::manager::StreamManager;
-use super::stream::registry_runtime;
 use super::{placement, security};
 use crate::config::{BrokerConfig, ConfigErrorKind, ConfigKey, ConfigValueError};
 
@@ -144,7 +144,7 @@ impl RunningBroker {
             try_pin_current_thread(&cores);
         })
         .map_err(BrokerError::ThreadSpawn)?;
-        let registry = registry_runtime::new_registry(config);
+        let registry = new_registry(config);
         if !replication.as_ref().is_some_and(ReplicationNode::is_follower) {
             registry.load(Box::new(writer.handle()))?;
             lake.start(writer.sender(), Arc::clone(&telemetry));
@@ -161,7 +161,8 @@ impl RunningBroker {
         ));
         streams.set_waiters(&waiters);
         let router = replication.as_ref().map(|node| {
-            let state = Arc::clone(streams.replication.get_or_init(|| node.state()));
+            let state = node.state();
+            streams.replication.get_or_init(|| state.clone());
             let own = NodeRouter::new(state, Arc::clone(&table), readers.handle(), writer.sender());
             placement::route_between_groups(config, Arc::new(own))
         });
@@ -177,9 +178,13 @@ impl RunningBroker {
         ));
         let url = client_url(sockets.addresses[0], certificates.is_some())
             + host.http.path_prefix.as_deref().unwrap_or_default();
-        let admin =
-            Arc::new(BrokerAdmin { manager: Arc::clone(&streams), batches, url, upgrades: host.upgrades.clone() });
-        let services = Arc::new(BrokerServices::new(admin, broker_sql_service(&streams, &plan)));
+        let admin = Arc::new(BrokerAdmin { manager: Arc::clone(&streams), batches });
+        let node = Arc::new(BrokerNodeAdmin {
+            url,
+            replication: replication.as_ref().map(ReplicationNode::state),
+            upgrades: host.upgrades.clone(),
+        });
+        let services = Arc::new(BrokerServices::new(admin, node, broker_sql_service(&streams, &plan)));
         security::load_group_secret(config, &authenticator)?;
         let security = (&authenticator, &certificates, ktls);
         let http =
@@ -307,7 +312,7 @@ impl RunningBroker {
     /// Starts the streams declared through the control API, and the threads that start and stop streams from now on.
     fn start_stream_control(&self) -> Result<(), BrokerError> {
         let (plan, panic_guard) = (self.plan.clone(), self.telemetry.panic_monitor.guard("the registry"));
-        registry_runtime::recover_registry(&self.registry, &self.streams, move || {
+        recover_registry(&self.registry, &self.streams, move || {
             enter_background(&plan, BackgroundNiceLevel::Lowest);
             panic_guard
         })?;
@@ -315,7 +320,8 @@ impl RunningBroker {
         self.streams.start_supervisor(move || {
             enter_background(&plan, BackgroundNiceLevel::Maintenance);
             panic_guard
-        })
+        })?;
+        Ok(())
     }
 
     /// Tears down a partly started broker. The HTTP thread is joined so that it does not drop the last reference to the

@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use streamcast_api::{ADMIN_SOCKET_FILE, AdminCall, AdminError, AdminErrorKind, AdminRequest, AdminSocketPath};
+use streamcast_api::{ADMIN_SOCKET_FILE, AdminSocketPath};
 use streamcast_client::{AdminOutcome, ClientError, ControlApiClient, HttpStatusError};
 use streamcast_journal::DataRootLock;
 use streamcast_proto::{Schema, TypeErasedDiagnostic};
+use streamcast_streams::{AdminCall, AdminError, AdminErrorKind, AdminRequest, execute_offline};
 use tokio::runtime::{Builder, Runtime};
 
 use super::data_root::{DataRootArgs, ensure_data_root_exists};
@@ -20,7 +21,6 @@ use super::error::CliError;
 use super::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use super::options::{ClientTlsArgs, LoggingArgs};
 use super::print::{print_stderr, print_stdout, write_stderr};
-use crate::broker::execute_offline;
 use crate::config::{BrokerConfig, load_schema};
 
 /// Environment variable that supplies the default of `--url`.

@@ -122,7 +122,7 @@ pub(crate) enum CliError {
     NotConfirmed,
     #[error("cannot load rows into stream {stream:?}: it is {state}")]
     #[diagnostic(code(stream_not_loadable), help("`ingest` needs a durable stream that the broker is serving."))]
-    NotLoadable { stream: String, state: crate::broker::StreamState },
+    NotLoadable { stream: String, state: streamcast_streams::StreamState },
     #[error("refusing to run the demo on {0}, because it has no authentication")]
     #[diagnostic(code(demo_insecure_listen), help("Listen on 127.0.0.1, or accept the risk with --insecure."))]
     InsecureDemo(SocketAddr),

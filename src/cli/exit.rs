@@ -8,6 +8,7 @@ use streamcast_auth::AuthError;
 use streamcast_client::ClientError;
 use streamcast_lake::MetadataError;
 use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_streams::ServiceError;
 
 use super::error::CliError;
 use super::print::print_stderr;
@@ -115,14 +116,15 @@ impl CliExitCode {
             | BrokerError::AddressConflict { .. }
             | BrokerError::Auth(AuthError::Io { .. } | AuthError::InvalidFile { .. })
             | BrokerError::Tls(_)
-            | BrokerError::Schema { .. }
-            | BrokerError::Table { .. }
-            | BrokerError::InvalidKey { .. }
-            | BrokerError::DuplicateStream { .. }
-            | BrokerError::ReservedName { .. }
-            | BrokerError::Lake(MetadataError::InvalidDataRoot { .. } | MetadataError::InvalidPrefix { .. }) => {
-                Self::Usage
-            }
+            | BrokerError::Streams(
+                ServiceError::Setting(_)
+                | ServiceError::Schema { .. }
+                | ServiceError::Table { .. }
+                | ServiceError::InvalidKey { .. }
+                | ServiceError::DuplicateStream { .. }
+                | ServiceError::ReservedName { .. }
+                | ServiceError::Lake(MetadataError::InvalidDataRoot { .. } | MetadataError::InvalidPrefix { .. }),
+            ) => Self::Usage,
             _ => Self::Failed,
         };
         match located {

@@ -1,12 +1,12 @@
 //! Options and helpers of the commands that need the broker stopped.
 
 use streamcast_lake::{LifecycleError, OfflineDataRoot};
+use streamcast_streams::{check_not_replicated, lifecycle_error, open_data_root};
 
 use super::admin::report_admin_error;
 use super::data_root::{DataRootArgs, ensure_data_root_exists};
 use super::exit::{CliExitCode, CliResult};
 use super::options::LoggingArgs;
-use crate::broker::{check_not_replicated, lifecycle_error, open_data_root};
 use crate::config::BrokerConfig;
 
 /// Options of the offline commands: data root, configuration file, output format and logging.

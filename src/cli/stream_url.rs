@@ -1,7 +1,7 @@
 //! Resolves the stream argument of `publish` and `subscribe`, which is a URL or a bare stream name.
 
-use streamcast_api::AdminRequest;
 use streamcast_client::{StreamAddress, percent_encode};
+use streamcast_streams::AdminRequest;
 
 use super::admin::{AdminCallError, BrokerConnection, BrokerLocationArgs};
 use super::exit::{CliExitCode, CliResult};

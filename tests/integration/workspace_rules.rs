@@ -22,14 +22,15 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("replication", &["proto", "sys", "store"]),
     ("seek", &["proto", "sys", "journal"]),
     ("session", &["proto", "sys", "auth", "shards", "journal", "table", "seek"]),
-    ("api", &["proto", "sys", "auth", "shards", "journal", "table", "seek", "session"]),
+    ("streams", &["proto", "sys", "auth", "config", "shards", "journal", "store", "table", "lake", "seek", "session"]),
+    ("api", &["proto", "sys", "auth", "shards", "journal", "session", "streams"]),
     ("perf", &[]),
 ];
 
 /// Third-party crates that only the listed crates may depend on. `uring` is the root package.
 const CONFINED: &[(&[&str], &[&str])] = &[
     (&["glommio", "io-uring", "tungstenite"], &["shards"]),
-    (&["rusqlite"], &["journal", "lake", "api", "client"]),
+    (&["rusqlite"], &["journal", "lake", "streams", "client"]),
     (&["iceberg"], &["table", "lake"]),
     (&["object_store"], &["store", "lake"]),
     (&["axum", "tower", "prometheus", "utoipa"], &["api"]),
@@ -37,7 +38,10 @@ const CONFINED: &[(&[&str], &[&str])] = &[
     (&["reqwest"], &["auth", "client", "store", "replication"]),
     (&["rustls", "tokio-rustls"], &["sys", "auth", "client", "store", "session", "api", "perf"]),
     (&["datafusion", "datafusion-functions-aggregate-common"], &["query"]),
-    (&["tokio"], &["sys", "auth", "client", "store", "table", "lake", "query", "replication", "seek", "api", "uring"]),
+    (
+        &["tokio"],
+        &["sys", "auth", "client", "store", "table", "lake", "query", "replication", "seek", "streams", "api", "uring"],
+    ),
     (&["jsonwebtoken", "argon2"], &["auth"]),
     (&["simd-json"], &["proto"]),
     (&["core_affinity"], &["sys", "perf"]),

@@ -57,31 +57,14 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "the rules in clippy.toml are for production code"))]
 
 mod admin;
-mod batches;
 mod http;
 mod query;
-mod registry;
 
-pub use admin::{
-    ADMIN_SOCKET_FILE, AdminCall, AdminError, AdminErrorKind, AdminRequest, AdminService, AdminSocketPath,
-    CreateStreamArgs, RestoreBackupArgs, RestoreStreamArgs, RetentionArgs,
-};
+pub use admin::{ADMIN_SOCKET_FILE, AdminSocketPath, NodeAdmin};
 pub use axum;
-pub use batches::{
-    BatchApiError, BrokerStreamManager, CommitEvent, CommitWaiters, FollowerRegistry, HTTP_SHARD_ID,
-    HttpBatchApiBackend, LogTableMetadata, NewStreamValidator, RetentionLimitsChange, RetentionStatus,
-    check_ndjson_rows,
-};
 pub use http::{
     Authorization, HostAuthorization, HostHttpSettings, HttpConnectionRejectedError, HttpLimits, HttpServerError,
     HttpServerHandle, HttpSettings, HttpUpgradeRequest, RequestRouter, Route, RoutedRequest, UpgradeCallback, Upstream,
     UpstreamTrust, is_reserved_path, start_http_server,
 };
 pub use query::{SqlError, SqlOutput, SqlRequest, SqlService, SqlServiceStats, StreamReadCheck};
-pub use registry::{
-    ControlApiError, DesiredStreamState, ExternalChangeGuard, FullHistoryRequirement, OpenStreamParams,
-    StartedStreamIdentity, StorageProfile, StreamCreationPolicy, StreamDeclarationConstraints, StreamDefinition,
-    StreamDefinitionLimits, StreamLifecycleController, StreamReadWriteAccess, StreamRegistry, StreamRegistryError,
-    StreamRegistryRecord, StreamRegistrySettings, StreamStateChangeError, check_registry, read_declaration,
-    read_declarations, sync_declaration,
-};

@@ -25,6 +25,12 @@ pub struct MemoryConfig {
 }
 
 impl MemoryConfig {
+    /// These limits, with unset values scaled to fit the memory limit of this process's cgroup.
+    #[must_use]
+    pub fn within_cgroup(&self, shards: usize) -> Self {
+        self.within(streamcast_sys::cgroup_memory_limit(std::path::Path::new("/")).map(|limit| limit.bytes), shards)
+    }
+
     /// Resolves the budgets for a broker with `shards` shards and a cgroup memory limit of `cgroup_bytes`.
     #[must_use]
     pub fn within(&self, cgroup_bytes: Option<u64>, shards: usize) -> Self {

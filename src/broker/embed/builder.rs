@@ -10,6 +10,7 @@ use std::thread::JoinHandle;
 use streamcast_api::axum::Router;
 use streamcast_api::{Authorization, HostAuthorization, HostHttpSettings, is_reserved_path};
 use streamcast_proto::{DiagnosticDisplayExt as _, is_internal_stream};
+use streamcast_streams::ServiceError;
 use tokio::sync::{oneshot, watch};
 
 use super::blocking::block_on;
@@ -289,7 +290,7 @@ pub(crate) fn check_settings(config: &BrokerConfig) -> Result<(), ConfigValueErr
     if let Some(StreamConfig { name, .. }) = config.streams.iter().find(|stream| is_internal_stream(&stream.name)) {
         return Err(ConfigValueError::new(
             ConfigKey::stream(name, "name"),
-            &BrokerError::ReservedName { name: name.clone() },
+            &ServiceError::ReservedName { name: name.clone() },
         ));
     }
     if let Some(path) = config.stats.path().filter(|path| is_reserved_path(path)) {

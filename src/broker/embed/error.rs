@@ -1,8 +1,7 @@
 //! The error of in-process calls.
 
-use streamcast_api::{AdminError, SqlError};
-
-use crate::broker::error::BrokerError;
+use streamcast_api::SqlError;
+use streamcast_streams::{AdminError, ServiceError};
 
 /// A failed call on a [`BrokerHandle`](crate::BrokerHandle), a [`StreamHandle`](crate::StreamHandle) or a
 /// [`Subscription`](crate::Subscription).
@@ -66,8 +65,8 @@ pub enum StreamError {
     },
 }
 
-impl From<BrokerError> for StreamError {
-    fn from(error: BrokerError) -> Self {
+impl From<ServiceError> for StreamError {
+    fn from(error: ServiceError) -> Self {
         Self::Operation(error.into())
     }
 }

@@ -7,21 +7,21 @@ use std::time::{Duration, Instant};
 
 use futures_util::{FutureExt as _, TryStreamExt as _};
 use serde::de::DeserializeOwned;
-use streamcast_api::{
-    AdminCall, AdminRequest, CommitWaiters, CreateStreamArgs, RestoreStreamArgs, SqlError, SqlRequest, SqlService,
-};
+use streamcast_api::{NodeAdmin, SqlError, SqlRequest, SqlService};
 use streamcast_journal::JobSender;
 use streamcast_proto::{is_internal_stream, json};
 use streamcast_session::{ServedStream, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardInboxSender};
+use streamcast_streams::{
+    AdminCall, AdminRequest, BrokerAdmin, CommitWaiters, CreateStreamArgs, RestoreStreamArgs, ServiceError,
+    check_request,
+};
 use streamcast_sys::BrokerTelemetry;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use super::error::StreamError;
 use super::stream::StreamHandle;
-use crate::broker::admin::{BrokerAdmin, check_request};
-use crate::broker::error::BrokerError;
 use crate::config::StreamConfig;
 
 /// Maximum wait for a stream that is paused, for example by a migration.
@@ -34,14 +34,15 @@ pub(super) const PAUSE_POLL: Duration = Duration::from_millis(10);
 /// files open after a shutdown nor drops a Tokio runtime in the caller's async code.
 pub(crate) struct BrokerServices {
     pub admin: Arc<BrokerAdmin>,
+    pub node: Arc<dyn NodeAdmin>,
     pub sql: Option<Arc<dyn SqlService>>,
     /// Serializes changes of the declared streams.
     declaring: Mutex<()>,
 }
 
 impl BrokerServices {
-    pub(crate) fn new(admin: Arc<BrokerAdmin>, sql: Option<Arc<dyn SqlService>>) -> Self {
-        Self { admin, sql, declaring: Mutex::default() }
+    pub(crate) fn new(admin: Arc<BrokerAdmin>, node: Arc<dyn NodeAdmin>, sql: Option<Arc<dyn SqlService>>) -> Self {
+        Self { admin, node, sql, declaring: Mutex::default() }
     }
 
     /// Runs an admin operation. Blocks.
@@ -237,7 +238,7 @@ impl BrokerHandle {
             let _declaring = services.declaring.lock().unwrap_or_else(PoisonError::into_inner);
             let (manager, name) = (&services.admin.manager, declared.name.clone());
             if is_internal_stream(&name) {
-                return Err(BrokerError::ReservedName { name }.into());
+                return Err(ServiceError::ReservedName { name }.into());
             }
             let is_stored = manager.record(&name)?.is_some();
             match mode {

@@ -4,15 +4,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::de::{DeserializeOwned, IgnoredAny};
-use streamcast_api::{AdminRequest, RetentionArgs, check_ndjson_rows};
 use streamcast_lake::LifecycleError;
 use streamcast_proto::Schema;
+use streamcast_streams::{
+    AdminRequest, AppendedRows, FlushedStream, LiveLogChange, RetentionArgs, RetiredStream, StreamDetails,
+    check_ndjson_rows, lifecycle_error,
+};
 use streamcast_table::{BulkLoadFileReader, IngestOptions, InputFile, TableLayout};
 
 use super::error::StreamError;
 use super::handle::BrokerServices;
 use super::stream::StreamHandle;
-use crate::broker::admin::{AppendedRows, FlushedStream, LiveLogChange, RetiredStream, StreamDetails, lifecycle_error};
 
 /// Size at which the JSON rows of a file are validated or committed.
 const CHUNK_BYTES: usize = 1 << 20;

@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _};
 use serde::de::DeserializeOwned;
-use streamcast_api::BatchApiError;
 use streamcast_proto::{RowBatch, json};
 use streamcast_session::{LiveRowTap, SessionInboxMessage};
 use streamcast_shards::ShardCommand;
+use streamcast_streams::{BatchApiError, ErrorKind};
 use tokio::sync::mpsc;
 
 use super::blocking::block_on;
@@ -140,7 +140,7 @@ impl StreamHandle {
         match self.link.run(read).await? {
             Ok(page) => Ok(Some(page)),
             // The next read waits for a paused stream, or reports that it has gone.
-            Err(error) if error.status == 429 || served.counters.is_stopping.load(SeqCst) => {
+            Err(error) if error.kind == ErrorKind::Busy || served.counters.is_stopping.load(SeqCst) => {
                 self.link.sleep(PAUSE_POLL).await.map(|()| Some((Page::new(), from)))
             }
             Err(error) => self.link.check_running().and(Err(read_error(error, from))),

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Access, Mode, PROC_SUPER_MAGIC, access, statfs};
 use rustix::process::umask;
 use streamcast_lake::file_uri_to_path;
+use streamcast_streams::{OPEN_PROBE_TIMEOUT, check_responsive};
 
 use crate::broker::error::{BrokerError, UnusableSettingError};
-use crate::broker::stream::probe::{OPEN_PROBE_TIMEOUT, check_responsive};
 use crate::config::{BrokerConfig, ConfigKey, ConfigValueError};
 
 /// `f_type` of sysfs in statfs(2).

@@ -1,11 +1,9 @@
 //! Memory limits derived from the cgroup, and glibc malloc arena tuning.
 
-use std::path::Path;
-
-use streamcast_sys::{SharedMemoryBudget, allowed_cores, cgroup_memory_limit};
+use streamcast_sys::{SharedMemoryBudget, allowed_cores};
 
 use super::limits;
-use crate::config::{BrokerConfig, MemoryConfig};
+use crate::config::MemoryConfig;
 
 /// Address space that glibc reserves per malloc arena, however little is used.
 const ARENA_BYTES: u64 = 64 << 20;
@@ -18,11 +16,6 @@ const DEFAULT_ARENAS_PER_CORE: u64 = 8;
 const MMAP_THRESHOLD_DIVISOR: u64 = 2048;
 const MIN_MMAP_THRESHOLD_BYTES: u64 = 128 << 10;
 const MAX_MMAP_THRESHOLD_BYTES: u64 = 32 << 20;
-
-/// The configured memory limits, with unset values scaled to fit the cgroup's limit.
-pub(crate) fn effective_limits(config: &BrokerConfig, shards: usize) -> MemoryConfig {
-    config.memory.within(cgroup_memory_limit(Path::new("/")).map(|limit| limit.bytes), shards)
-}
 
 /// Lets glibc give every thread its own malloc arena, unless the operator has set the arena count or limited the
 /// address space. Call this before spawning threads.

@@ -14,15 +14,13 @@ use streamcast_query::{
     OutputFormat, PublishedSource, QueryEngine, QueryError, QueryLimits, QueryRequest, StreamSource,
 };
 use streamcast_store::ObjectStoreClient;
+use streamcast_streams::{StreamManager, open_data_root, store_config};
 use streamcast_sys::{
     BackgroundNiceLevel, DiskSpace, ThreadCpuAssignment, allowed_cores, enable_throttle, ignore_not_found,
     lower_thread_priority, now_us, try_pin_current_thread,
 };
 
 use super::source::{DataRootSource, check_queryable};
-use crate::broker::host::memory::effective_limits;
-use crate::broker::stream::lake_setup::{open_data_root, store_config};
-use crate::broker::stream::manager::StreamManager;
 use crate::config::{BrokerConfig, QueryConfig};
 
 /// Directory in the data root for spill files. No stream can have this name, because it starts with a dot.
@@ -76,7 +74,7 @@ pub(crate) fn local_sql_service(
     published: Option<&str>,
 ) -> Result<Box<dyn SqlService>, SqlError> {
     // The process has no other work, so the query may use half of its memory.
-    let memory = effective_limits(config, 1);
+    let memory = config.memory.within_cgroup(1);
     let max_memory_bytes = config.query.max_memory_bytes.or(memory.max_memory_bytes().map(|bytes| bytes / 2));
     let query = QueryConfig { max_memory_bytes, timeout: LOCAL_TIMEOUT, ..config.query };
     let config = &BrokerConfig { memory, query, ..config.clone() };

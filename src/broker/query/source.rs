@@ -10,8 +10,7 @@ use streamcast_lake::{LogReadSnapshot, StreamReadSnapshot, TableMaintenanceServi
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_query::{LogSnapshot, QueryError, RowPage, RowPageReader, StreamSnapshot, StreamSource, UnsealedRows};
 use streamcast_store::ObjectStoreClient;
-
-use crate::broker::stream::manager::StreamManager;
+use streamcast_streams::StreamManager;
 
 /// A data root as one query sees it. The references are weak, because the engine's threads may outlive the owners.
 pub(super) struct DataRootSource {

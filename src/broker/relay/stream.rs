@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use streamcast_client::RowFrame;
 use streamcast_proto::{EncodedFrameBatch, GreetingFrame, OPCODE_TEXT, Schema, push_frame, timestamp_of_frame};
 use streamcast_session::{ServedStream, SessionInboxMessage, ShardInterest, send_commit};
+use streamcast_streams::{ServedStreamConstructorArgs, served_stream, stream_settings};
 use streamcast_sys::{StreamCounters, UpstreamLinkStatus, now_us};
 
 use super::cache::RowSegment;
@@ -15,7 +16,6 @@ use super::node::{RelayNode, lock};
 use super::range::SharedSnapshot;
 use super::replay::UpstreamReplays;
 use super::upstream::{UpstreamConnection, UpstreamError, UpstreamGroup, UpstreamRequest};
-use crate::broker::stream::build::{self, ServedStreamConstructorArgs};
 use crate::config::StreamConfig;
 
 /// Interval at which a request polls for the stream to reach its offset.
@@ -71,14 +71,14 @@ impl RelayedStream {
         (declared.slow, declared.group_commit, declared.max_replay) = (group.config.slow, greeting.group_commit, None);
         let parts = ServedStreamConstructorArgs { schema, record: None, metadata: None, counters: Arc::new(counters) };
         // Only the thread of the subscriptions changes the table, so the index stays free.
-        let (index, settings) = (node.table.current().next_index(), build::settings(&node.config, &declared));
+        let (index, settings) = (node.table.current().next_index(), stream_settings(&node.config, &declared));
         let served = Arc::new(ServedStream {
             journal_id: frontier.map(|_| index),
             stream_id: greeting.stream_id.clone(),
             metadata: greeting.metadata.clone().zip(greeting.metadata_hint.clone()),
             floor: progress.log_start,
             first_offset_fitting: progress.schema_start,
-            ..build::served(&declared, settings, index, node.inboxes.len(), parts)
+            ..served_stream(&declared, settings, index, node.inboxes.len(), parts)
         });
         let stream = Arc::new(Self {
             served: Arc::clone(&served),

@@ -13,6 +13,7 @@ use streamcast_journal::{CheckpointSummary, JOURNAL_FILE, JournalAccess as _, ex
 use streamcast_lake::ReplicationBarrier as _;
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_replication::{Checkpoint, Group};
+use streamcast_streams::StreamManager;
 use streamcast_sys::failpoint;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -21,7 +22,6 @@ use super::error::NodeError;
 use super::leader::{BegunCheckpoint, LeaderRequest, RequestSender};
 use super::state::{POLL_INTERVAL, ReplicationState, TrimmedRows};
 use crate::broker::error::BrokerError;
-use crate::broker::stream::manager::StreamManager;
 
 /// File in the data root that holds a checkpoint during its upload or import.
 pub(super) const CHECKPOINT_FILE: &str = ".checkpoint";

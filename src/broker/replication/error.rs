@@ -11,18 +11,6 @@ pub enum NodeError {
     #[error(transparent)]
     #[diagnostic(transparent)]
     Log(#[from] ReplicationError),
-    /// A replicated data root was opened without its replication log.
-    #[error("data root {} is replicated to {url}", root.display())]
-    #[diagnostic(
-        code(data_root_replicated),
-        help("Start the broker with its [replication] section; commands then go through it.")
-    )]
-    Replicated {
-        /// Path of the data root.
-        root: PathBuf,
-        /// URL of its group.
-        url: String,
-    },
     /// The journal has transactions that the log lacks, and another node has led the group.
     #[error("this data root has unreplicated transactions, but node {leader} has claimed {url}")]
     #[diagnostic(
@@ -46,22 +34,6 @@ pub enum NodeError {
     #[error("the last leader of {url} ran in async mode and did not stop gracefully")]
     #[diagnostic(code(replication_mode_changed), help("Start and stop once in async mode."))]
     UnfinishedAsyncTerm {
-        /// URL of the group.
-        url: String,
-    },
-    /// A stream was to be created or managed through a group other than its own.
-    #[error("stream {name:?} belongs to the replication group {url}")]
-    #[diagnostic(code(foreign_stream), help("Create and manage it through a node of that group."))]
-    ForeignStream {
-        /// Name of the stream.
-        name: String,
-        /// URL of its group.
-        url: String,
-    },
-    /// A restore would fence a stream of another group, which could then elect no leader.
-    #[error("the tables belong to the replication group {url}")]
-    #[diagnostic(code(foreign_tables), help("Move the stream with `backup`, `restore --backup` and `delete`."))]
-    ForeignTables {
         /// URL of the group.
         url: String,
     },

@@ -11,6 +11,7 @@ use streamcast_lake::GroupMembership;
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_replication::{ClaimOutcome, Follower, Record, RecordContent};
 use streamcast_session::load_end_offset;
+use streamcast_streams::StreamManager;
 use streamcast_sys::{failpoint, now_us};
 use tokio::runtime::Handle;
 
@@ -19,7 +20,6 @@ use super::identity;
 use super::node::NodeEvent;
 use super::state::ReplicationState;
 use crate::broker::error::BrokerError;
-use crate::broker::stream::manager::StreamManager;
 
 /// Size of the transactions that are applied to the journal together.
 const APPLY_BYTES: usize = 4 << 20;
@@ -184,7 +184,8 @@ impl ReplicaMaintainer {
                 let is_complete = refreshed.as_ref().is_ok_and(|refreshed| !refreshed.is_incomplete);
                 retry_at = (!is_complete).then(|| Instant::now() + METADATA_RETRY_INTERVAL);
                 refresh_at = if is_full { now + METADATA_REFRESH_INTERVAL } else { refresh_at };
-                let start_offsets = refreshed.map(|it| it.start_offsets).map_err(|it| error = Some(it));
+                let start_offsets =
+                    refreshed.map(|it| it.start_offsets).map_err(|it| error = Some(BrokerError::from(it)));
                 for (stream, start_offset) in start_offsets.unwrap_or_default() {
                     evictions.entry(stream).or_default().start_offset = start_offset;
                 }

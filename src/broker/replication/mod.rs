@@ -19,5 +19,5 @@ pub use error::NodeError;
 pub(crate) use identity::AdvertisedUrls;
 pub(crate) use node::{NodeEvent, ReplicationNode};
 pub(crate) use router::NodeRouter;
-pub(crate) use startup::{NodeOptions, check_not_replicated, open_replicated_journal};
+pub(crate) use startup::{NodeOptions, open_replicated_journal};
 pub(crate) use state::ReplicationState;

@@ -13,6 +13,7 @@ use streamcast_journal::{
 use streamcast_lake::{GroupMembership, TableMaintenanceService};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_replication::{Follower, Group, Leader, LogPosition};
+use streamcast_streams::StreamManager;
 use streamcast_sys::{BackgroundNiceLevel, ThreadCpuAssignment, failpoint, try_pin_current_thread};
 use tokio::runtime::Runtime;
 
@@ -24,7 +25,6 @@ use super::leader::{LeaderRequest, LeaderTask, MAX_REQUESTS, RequestSender, moni
 use super::state::{POLL_INTERVAL, ReplicationState};
 use crate::broker::error::BrokerError;
 use crate::broker::server::enter_background;
-use crate::broker::stream::manager::StreamManager;
 
 /// Time that a commit or the release may wait for the log during a shutdown.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(3);

@@ -3,7 +3,6 @@
 //! A journal is normally a prefix of the log, and is brought to its end. One that is ahead of the log, after async mode
 //! or when an existing data root starts a group, may continue only if no other node has led since.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,6 +13,7 @@ use streamcast_replication::{
     ClaimOutcome, Follower, Group, Leader, LogBackend, LogPosition, LogSettings, RecordContent, ReplicationError,
 };
 use streamcast_store::ObjectStoreClient;
+use streamcast_streams::{open_data_root, store_config};
 use streamcast_sys::{BrokerTelemetry, ThreadCpuAssignment, failpoint, try_pin_current_thread};
 use tokio::runtime::Runtime;
 
@@ -24,7 +24,6 @@ use super::identity::{self, AdvertisedUrls};
 use super::node::ReplicationNode;
 use super::state::ReplicationState;
 use crate::broker::error::BrokerError;
-use crate::broker::stream::lake_setup;
 use crate::config::{BrokerConfig, ReplicationConfig, ReplicationMode};
 
 /// Pause before the log is read again after an error.
@@ -43,17 +42,6 @@ pub(crate) struct NodeOptions {
     pub may_restart: bool,
     /// Whether it was restarted, so that the other nodes get the first chance to lead.
     pub is_restart: bool,
-}
-
-/// Fails if the data root `root` belongs to a replication group, whose log would miss a change made without it.
-///
-/// # Errors
-/// [`NodeError::Replicated`].
-pub(crate) fn check_not_replicated(root: &Path) -> Result<(), BrokerError> {
-    match GroupMembership::read(root)? {
-        Some(membership) => Err(NodeError::Replicated { root: root.to_owned(), url: membership.url }.into()),
-        None => Ok(()),
-    }
 }
 
 /// Opens the journal with every transaction of the group, as its leader or as a follower. A node that may not follow
@@ -87,7 +75,7 @@ pub(crate) fn open_replicated_journal(
         .map_err(BrokerError::ThreadSpawn)?;
     let known = stored.as_ref().map(|it| it.group.clone()).or(journal.replication()?.map(|it| it.group));
     let (backend, log_settings) = log_settings(replication);
-    let client = ObjectStoreClient::new(lake_setup::store_config(config));
+    let client = ObjectStoreClient::new(store_config(config));
     let expected = known.map(|id| id.parse().unwrap_or_default());
     let group = runtime.block_on(Group::open(client, &replication.url, &backend, log_settings, expected))?;
     let mut membership =
@@ -155,7 +143,7 @@ fn has_contents(journal: &Journal) -> Result<bool, BrokerError> {
 
 /// Publishes the sealed rows of a data root that is about to be replicated, because its journal no longer has them.
 fn publish_existing_streams(config: &BrokerConfig) -> Result<(), BrokerError> {
-    let mut root = lake_setup::open_data_root(&config.root, config)?;
+    let mut root = open_data_root(&config.root, config)?;
     let mut live = Vec::new();
     for record in root.journal().streams() {
         if let Some(current) = MetadataStore::read_local(root.path(), &record.name)? {

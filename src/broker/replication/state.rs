@@ -12,6 +12,7 @@ use streamcast_lake::ReplicationBarrier;
 use streamcast_replication::NodeIdentity;
 use streamcast_session::SessionInboxMessage;
 use streamcast_shards::{ShardCommand, ShardInboxSender};
+use streamcast_streams::ReplicationProgress;
 use streamcast_sys::BrokerTelemetry;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
@@ -19,7 +20,7 @@ use tokio::sync::{Notify, watch};
 use super::error::NodeError;
 use super::identity::{self, AdvertisedUrls};
 use super::node::NodeEvent;
-use crate::broker::admin::ReplicationStatus;
+use crate::broker::node_admin::ReplicationStatus;
 use crate::config::{ReplicationConfig, ReplicationMode};
 
 /// Interval at which waiting threads and tasks check the state.
@@ -243,14 +244,18 @@ impl ReplicationState {
             lag_s: counters.lag_us.load(Relaxed) as f64 / 1e6,
         }
     }
+}
 
-    /// Marker of the stream's last erasure whose rows the log can no longer reveal, or an offset above it.
-    pub(crate) fn trimmed_through(&self, stream: u32) -> Option<i64> {
+impl ReplicationProgress for ReplicationState {
+    fn is_async(&self) -> bool {
+        Self::is_async(self)
+    }
+
+    fn trimmed_through(&self, stream: u32) -> Option<i64> {
         self.lock().trimmed.end_offsets.get(&stream).map(|end| end - 1)
     }
 
-    /// Whether the log can no longer reveal rows of the deleted stream with this UUID.
-    pub(crate) fn has_trimmed_stream(&self, stream_id: &str) -> bool {
+    fn has_trimmed_stream(&self, stream_id: &str) -> bool {
         self.lock().trimmed.deleted.contains(stream_id)
     }
 }

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_api::{
-    HostHttpSettings, HttpLimits, HttpServerHandle, HttpSettings, HttpUpgradeRequest, RequestRouter, StreamRegistry,
-    start_http_server,
+    HostHttpSettings, HttpLimits, HttpServerHandle, HttpSettings, HttpUpgradeRequest, RequestRouter, start_http_server,
 };
 use streamcast_auth::{AuthAction, Authenticator};
 use streamcast_proto::RowBatch;
@@ -18,6 +17,7 @@ use streamcast_session::{
 use streamcast_shards::{
     ConnectionLimit, HttpHandoffCallback, ShardCommand, ShardHandle, ShardInboxSender, UpgradeRequest, choose_shard,
 };
+use streamcast_streams::StreamRegistry;
 use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment, now_us};
 
 use super::enter_background;
@@ -93,7 +93,7 @@ pub(super) fn start_http(
         has_control_listener: config.control_listen.is_some(),
         batches: services.map(|services| Arc::clone(&services.admin.batches)),
         sql: services.and_then(|services| services.sql.clone()),
-        admin: services.map(|services| services.admin.clone() as _),
+        admin: services.map(|services| (Arc::clone(&services.admin), Arc::clone(&services.node))),
         // The console is not served by a program that has its own routes or a path prefix.
         console: host.path_prefix.is_none() && host.routes.is_none(),
         host: host.clone(),

@@ -11,6 +11,7 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use streamcast_journal::JournalError;
 use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_streams::ServiceError;
 use streamcast_sys::failpoint;
 
 use super::relay::RunningRelay;
@@ -133,8 +134,10 @@ fn serve_relay(config: &BrokerConfig) -> Result<(), BrokerError> {
 fn may_pass(error: &BrokerError) -> bool {
     match error {
         BrokerError::Replication(error) => error.allows_rejoin() || matches!(error, NodeError::Failed(_)),
-        BrokerError::Journal(error) => matches!(error, JournalError::Halted(_)),
-        BrokerError::Lifecycle(_) | BrokerError::Lake(_) | BrokerError::Maintenance(_) => !error.is_disk_full(),
+        BrokerError::Streams(ServiceError::Journal(error)) => matches!(error, JournalError::Halted(_)),
+        BrokerError::Streams(
+            error @ (ServiceError::Lifecycle(_) | ServiceError::Lake(_) | ServiceError::Maintenance(_)),
+        ) => !error.is_disk_full(),
         _ => false,
     }
 }

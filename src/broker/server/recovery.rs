@@ -4,18 +4,18 @@ use std::sync::Arc;
 
 use streamcast_journal::{Journal, JournalSettings, StorageFaultWatch, StreamAdminMetadataSnapshot, open_journal};
 use streamcast_lake::{IncompleteRestoreMarker, TableMaintenanceService};
+use streamcast_streams::{
+    StartupFailures, StartupStreams, build_initial_streams, check_not_replicated, declared_names, follower_streams,
+    lake_settings, migrate_declared, reconcile_declarations, vacate_all_names, warn_of_orphaned_streams,
+    warn_of_unused_guards,
+};
 use streamcast_sys::{BrokerTelemetry, ThreadCpuAssignment};
 
 use super::promotion::TAKEOVER_TIMEOUT;
 use crate::broker::embed::HostSettings;
 use crate::broker::error::BrokerError;
 use crate::broker::host::sockets::BoundSockets;
-use crate::broker::replication::{
-    AdvertisedUrls, NodeOptions, ReplicationNode, check_not_replicated, open_replicated_journal,
-};
-use crate::broker::stream::build::{self, StartupStreams};
-use crate::broker::stream::startup::StartupFailures;
-use crate::broker::stream::{cleanup, lake_setup, registry_runtime};
+use crate::broker::replication::{AdvertisedUrls, NodeOptions, ReplicationNode, open_replicated_journal};
 use crate::config::BrokerConfig;
 
 /// A locked data root and the streams to serve from it. A follower has none yet.
@@ -63,14 +63,14 @@ impl RecoveredRoot {
             }
             None => {
                 check_not_replicated(&config.root)?;
-                lake_setup::migrate_declared(config)?;
+                migrate_declared(config)?;
                 (open_journal(&config.root, settings)?, None)
             }
         };
         let (root, path) = (journal.root().to_owned(), journal.path().to_owned());
         let log_state = replication.as_ref().map(ReplicationNode::state);
         let open_lake = || {
-            let mut settings = lake_setup::lake_settings(config, Some(plan));
+            let mut settings = lake_settings(config, Some(plan));
             settings.replication = log_state.clone().map(|state| state as _);
             TableMaintenanceService::open(&root, &path, &settings).map(Arc::new)
         };
@@ -80,33 +80,26 @@ impl RecoveredRoot {
         if let Some((node, lake)) = replication.as_ref().zip(group_lake.clone()) {
             if node.is_follower() {
                 lake.discard_leader_files(&journal)?;
-                let streams = build::follower_streams(config, telemetry);
+                let streams = follower_streams(config, telemetry);
                 let (failures, managed, recorded) = Default::default();
                 return Ok(Self { journal, replication, lake, storage_faults, failures, managed, recorded, streams });
             }
             lake.take_over_group(&journal, TAKEOVER_TIMEOUT)?;
         }
         let mut failures = StartupFailures::recover(config, &mut journal, group_lake.as_deref())?;
-        let managed = registry_runtime::declared_names(config, &journal)?.unwrap_or_default();
-        registry_runtime::reconcile_declarations(config, &failures, &mut journal)?;
-        registry_runtime::warn_of_unused_guards(config, &managed);
+        let managed = declared_names(config, &journal)?.unwrap_or_default();
+        reconcile_declarations(config, &failures, &mut journal)?;
+        warn_of_unused_guards(config, &managed);
         let lake = group_lake.map_or_else(open_lake, Ok)?;
         if let Some(node) = &mut replication {
             node.finish_recovery(&lake, &mut journal)?;
         }
         let recorded = journal.recorded()?;
-        cleanup::vacate_all_names(config, &lake, &journal, &recorded.deleted)?;
-        cleanup::warn_of_orphaned_streams(&journal, &recorded.deleted);
+        vacate_all_names(config, &lake, &journal, &recorded.deleted)?;
+        warn_of_orphaned_streams(&journal, &recorded.deleted);
         failures.claim(&lake, &mut journal)?;
-        let streams = build::build_initial_streams(
-            config,
-            &managed,
-            &mut failures,
-            &mut journal,
-            &lake,
-            telemetry,
-            plan.shards.len(),
-        )?;
+        let streams =
+            build_initial_streams(config, &managed, &mut failures, &mut journal, &lake, telemetry, plan.shards.len())?;
         Ok(Self { journal, replication, lake, storage_faults, failures, managed, recorded, streams })
     }
 }

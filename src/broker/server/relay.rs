@@ -10,6 +10,7 @@ use streamcast_auth::Authenticator;
 use streamcast_journal::JobSender;
 use streamcast_session::{ReloadableTlsConfig, SessionDependencies, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardHandle};
+use streamcast_streams::{follower_streams, new_registry};
 use streamcast_sys::{BrokerTelemetry, observe_clock};
 
 use super::health::HEALTH_CHECK_INTERVAL;
@@ -23,7 +24,6 @@ use crate::broker::error::BrokerError;
 use crate::broker::host::unix_socket::UnixSocketListener;
 use crate::broker::relay::{RelayService, UpstreamGroup};
 use crate::broker::security;
-use crate::broker::stream::{build, registry_runtime};
 use crate::config::BrokerConfig;
 
 /// The threads and services of a relay.
@@ -54,11 +54,11 @@ impl RunningRelay {
             ProcessSetup::new(config, &host)?;
         let (peers, inboxes) = create_inboxes(plan.shards.len()).map_err(BrokerError::ThreadSpawn)?;
         let senders: Vec<_> = peers.iter().map(|peer| peer.inbox.clone()).collect();
-        let streams = build::follower_streams(&config, &telemetry);
+        let streams = follower_streams(&config, &telemetry);
         let table = Arc::new(SharedServedStreams::new(streams.table).with_memory_budget(&telemetry.memory));
         let service = RelayService::start(&config, groups, Arc::clone(&table), senders.clone(), &plan, &telemetry)
             .map_err(BrokerError::ThreadSpawn)?;
-        let (registry, security) = (registry_runtime::new_registry(&config), (&authenticator, &certificates, ktls));
+        let (registry, security) = (new_registry(&config), (&authenticator, &certificates, ktls));
         let routes = (None, &host.http, Some(service.router()));
         let http = start_http(&config, &registry, &telemetry, &plan, &peers, security, routes)?;
         let scheme = if certificates.is_some() { "https" } else { "http" };

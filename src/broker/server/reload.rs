@@ -9,11 +9,11 @@ use miette::Diagnostic;
 use streamcast_auth::Authenticator;
 use streamcast_proto::{DiagnosticDisplayExt as _, TypeErasedDiagnostic};
 use streamcast_session::ReloadableTlsConfig;
+use streamcast_streams::StreamManager;
 use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment};
 
 use super::{RunningBroker, enter_background};
 use crate::broker::security;
-use crate::broker::stream::manager::StreamManager;
 use crate::broker::upgrade::{UpgradeControl, UpgradeError};
 use crate::config::{BrokerConfig, ConfigError};
 

@@ -4,13 +4,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, SystemTime};
 
-use streamcast_api::{HTTP_SHARD_ID, HttpServerHandle};
+use streamcast_api::HttpServerHandle;
 use streamcast_auth::{Authenticator, BrokerCapacity};
 use streamcast_journal::JournalWriter;
 use streamcast_session::{
     KernelTls, PubSubSessionHandler, ReloadableTlsConfig, SessionDependencies, SessionInboxMessage,
 };
 use streamcast_shards::{AcceptNotifier, ShardHandle, ShardSettings, ShardSpawnOptions, spawn_shard};
+use streamcast_streams::HTTP_SHARD_ID;
 use streamcast_sys::{
     BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment, WAITING_READER_BYTES, allowed_cores, format_core_list,
     observe_clock, plan_cores,
@@ -77,7 +78,7 @@ impl ProcessSetup {
         let ktls = security::probe_kernel_tls(config);
         let certificates = security::load_certificates(config, ktls.is_some())?;
         let certificate_watcher = security::watch_certificates(certificates.as_ref(), &plan, &telemetry.panic_monitor)?;
-        let mut config = BrokerConfig { memory: memory::effective_limits(config, shards), ..config.clone() };
+        let mut config = BrokerConfig { memory: config.memory.within_cgroup(shards), ..config.clone() };
         config.place_tables_in_group();
         config.io = io_backend::resolve(config.io, shards)?;
         memory::apply_limit(&config.memory, &telemetry.memory, host.is_dedicated_process);

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use streamcast_api::{AdminError, AdminErrorKind};
+use streamcast_streams::{AdminError, AdminErrorKind};
 
 /// An upgrade in place was refused or failed.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]

@@ -1,8 +1,8 @@
 //! The `accept-loss` command: reopens a data root whose journal has lost acknowledged rows.
 
 use streamcast_lake::DataLossReport;
+use streamcast_streams::{accept_loss, check_not_replicated};
 
-use crate::broker::{accept_loss, check_not_replicated};
 use crate::cli::admin::report_admin_error;
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;

@@ -4,10 +4,9 @@ use std::path::{Path, PathBuf};
 
 use indicatif::{HumanBytes, ProgressBar};
 use serde::de::DeserializeOwned;
-use streamcast_api::{AdminRequest, RestoreBackupArgs};
 use streamcast_lake::{BackupProgress, BackupSummary, RestoredBackupStream, verify_backup};
+use streamcast_streams::{AdminRequest, RestoreBackupArgs, RestoredBackup, backup_error};
 
-use crate::broker::{RestoredBackup, backup_error};
 use crate::cli::admin::{AdminArgs, print_warnings, report_admin_error};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use streamcast_api::AdminRequest;
+use streamcast_streams::AdminRequest;
 
 use crate::broker::{BrokerStatus, ReplicationStatus};
 use crate::cli::admin::{AdminArgs, AdminTarget};

@@ -1,8 +1,7 @@
 //! The `connections` command: lists a broker's connections, or closes one.
 
-use streamcast_api::AdminRequest;
+use streamcast_streams::{AdminRequest, ConnectionList, ListedConnection};
 
-use crate::broker::{ConnectionList, ListedConnection};
 use crate::cli::admin::{AdminArgs, ConfirmArgs};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;

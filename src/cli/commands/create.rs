@@ -2,9 +2,8 @@
 
 use std::path::PathBuf;
 
-use streamcast_api::{AdminRequest, CreateStreamArgs};
+use streamcast_streams::{AdminRequest, CreateStreamArgs, CreatedStream};
 
-use crate::broker::CreatedStream;
 use crate::cli::admin::{AdminArgs, print_warnings, read_schema};
 use crate::cli::data_file::{DataFileArgs, open_data_file};
 use crate::cli::exit::CliResult;

@@ -1,8 +1,7 @@
 //! The `delete` command: removes a stream with its rows and tables.
 
-use streamcast_api::AdminRequest;
+use streamcast_streams::{AdminRequest, DeletedStreamReport, StreamList};
 
-use crate::broker::{DeletedStreamReport, StreamList};
 use crate::cli::admin::{AdminArgs, ConfirmArgs, print_warnings};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;

@@ -1,8 +1,7 @@
 //! The `flush` command: publishes all rows of a stream to its Iceberg table.
 
-use streamcast_api::AdminRequest;
+use streamcast_streams::{AdminRequest, FlushedStream};
 
-use crate::broker::FlushedStream;
 use crate::cli::admin::AdminArgs;
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;

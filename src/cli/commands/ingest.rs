@@ -13,9 +13,9 @@ use std::time::Instant;
 use indicatif::ProgressBar;
 use streamcast_lake::BulkLoadRequest;
 use streamcast_proto::EpochUnit;
+use streamcast_streams::AppendedRows;
 use streamcast_table::{IngestOptions, IngestTimeZone};
 
-use crate::broker::AppendedRows;
 use crate::cli::admin::{AdminArgs, AdminTarget};
 use crate::cli::data_file::{DataFileArgs, open_data_file, print_warnings};
 use crate::cli::error::CliError;

@@ -2,9 +2,8 @@
 
 use std::path::PathBuf;
 
-use streamcast_api::AdminRequest;
+use streamcast_streams::{AdminRequest, LiveLogChange};
 
-use crate::broker::LiveLogChange;
 use crate::cli::admin::{AdminArgs, print_warnings, read_schema};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;

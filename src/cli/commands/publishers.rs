@@ -1,8 +1,7 @@
 //! The `publishers` command: lists a stream's exactly-once publisher ids, or releases one.
 
-use streamcast_api::AdminRequest;
+use streamcast_streams::{AdminRequest, ListedPublisher, PublisherList};
 
-use crate::broker::{ListedPublisher, PublisherList};
 use crate::cli::admin::{AdminArgs, ConfirmArgs};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;

@@ -2,10 +2,9 @@
 
 use std::path::PathBuf;
 
-use streamcast_api::{AdminRequest, RestoreBackupArgs, RestoreStreamArgs};
+use streamcast_streams::{AdminRequest, RestoreBackupArgs, RestoreStreamArgs, RestoredStream};
 
 use super::backup;
-use crate::broker::RestoredStream;
 use crate::cli::admin::{AdminArgs, ConfirmArgs, print_warnings};
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult};

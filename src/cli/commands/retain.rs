@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use streamcast_api::{AdminRequest, RetentionArgs};
 use streamcast_proto::{RetentionPolicy, RetentionUpdate};
+use streamcast_streams::{AdminRequest, RetainedStream, RetentionArgs, RetentionPreview};
 
-use crate::broker::{RetainedStream, RetentionPreview};
 use crate::cli::admin::{AdminArgs, ConfirmArgs};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;

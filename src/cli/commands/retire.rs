@@ -1,8 +1,7 @@
 //! The `retire` and `revive` commands: make a stream read-only, and writable again.
 
-use streamcast_api::AdminRequest;
+use streamcast_streams::{AdminRequest, LiveLogChange, RetiredStream};
 
-use crate::broker::{LiveLogChange, RetiredStream};
 use crate::cli::admin::{AdminArgs, ConfirmArgs, print_warnings};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;

@@ -1,9 +1,8 @@
 //! The `show` command: prints the storage details of one stream.
 
-use streamcast_api::AdminRequest;
 use streamcast_proto::RetentionPolicy;
+use streamcast_streams::{AdminRequest, StreamDetails};
 
-use crate::broker::StreamDetails;
 use crate::cli::admin::AdminArgs;
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;

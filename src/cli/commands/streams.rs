@@ -1,8 +1,7 @@
 //! The `streams` command: lists the streams of a broker or a data root.
 
-use streamcast_api::AdminRequest;
+use streamcast_streams::{AdminRequest, StreamList, StreamState, StreamSummary};
 
-use crate::broker::{StreamList, StreamState, StreamSummary};
 use crate::cli::admin::AdminArgs;
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;

@@ -1,81 +1,22 @@
-//! The error format of the admin API.
+//! The errors that the admin API's transport adds to those of its operations, and the status of each.
 
-use std::fmt::Display;
-
+use axum::http::StatusCode;
 use miette::Diagnostic;
-use serde::{Deserialize, Serialize};
+use streamcast_streams::{AdminError, AdminErrorKind};
 
-/// The class of a failed admin operation. It selects the HTTP status and the command's exit code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum AdminErrorKind {
-    /// The request is invalid, or not allowed in the stream's current state. Nothing was changed.
-    Invalid,
-    /// The stream or connection does not exist.
-    NotFound,
-    /// The operation ran and failed.
-    Failed,
-    /// The disk or the object store failed, or holds unexpected data.
-    Storage,
-    /// The broker is busy or shutting down. The request can be retried.
-    Unavailable,
-}
-
-impl AdminErrorKind {
-    /// The HTTP status of an error of this kind.
-    pub(crate) fn status(self) -> u16 {
-        match self {
-            Self::Invalid => 400,
-            Self::NotFound => 404,
-            Self::Failed | Self::Storage => 500,
-            Self::Unavailable => 503,
-        }
-    }
-}
-
-/// A failed admin operation, with the code and help text of the error that caused it.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-#[error("{message}")]
-pub struct AdminError {
-    /// The class of the failure.
-    pub kind: AdminErrorKind,
-    /// Stable code from `docs/reference/error-codes.md`.
-    pub code: Option<String>,
-    /// One line that says what failed.
-    pub message: String,
-    /// Advice for the operator.
-    pub help: Option<String>,
-}
-
-impl AdminError {
-    /// Copies the message, code and help text of `error`.
-    #[must_use]
-    pub fn new(kind: AdminErrorKind, error: &dyn Diagnostic) -> Self {
-        Self {
-            kind,
-            code: error.code().map(|code| code.to_string()),
-            message: error.to_string(),
-            help: error.help().map(|help| help.to_string()),
-        }
-    }
-}
-
-impl Diagnostic for AdminError {
-    fn code<'a>(&'a self) -> Option<Box<dyn Display + 'a>> {
-        Some(Box::new(self.code.as_ref()?))
-    }
-
-    fn help<'a>(&'a self) -> Option<Box<dyn Display + 'a>> {
-        Some(Box::new(self.help.as_ref()?))
+/// The HTTP status of an error of this kind.
+pub(super) fn status_of(kind: AdminErrorKind) -> StatusCode {
+    match kind {
+        AdminErrorKind::Invalid => StatusCode::BAD_REQUEST,
+        AdminErrorKind::NotFound => StatusCode::NOT_FOUND,
+        AdminErrorKind::Failed | AdminErrorKind::Storage => StatusCode::INTERNAL_SERVER_ERROR,
+        AdminErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
     }
 }
 
 /// A request that failed before or outside its operation.
 #[derive(Debug, thiserror::Error, Diagnostic)]
 pub(super) enum AdminTransportError {
-    #[error("invalid admin request: {0}")]
-    #[diagnostic(code(invalid_admin_request), help("Use the same version for the command and the broker."))]
-    InvalidRequest(String),
     #[error("too many admin operations are running")]
     #[diagnostic(code(admin_busy), help("Retry when one has finished."))]
     Busy,
@@ -90,7 +31,6 @@ pub(super) enum AdminTransportError {
 impl From<AdminTransportError> for AdminError {
     fn from(error: AdminTransportError) -> Self {
         let kind = match error {
-            AdminTransportError::InvalidRequest(_) => AdminErrorKind::Invalid,
             AdminTransportError::Busy => AdminErrorKind::Unavailable,
             AdminTransportError::Aborted => AdminErrorKind::Failed,
         };

@@ -11,12 +11,14 @@ use axum::http::{HeaderValue, Method, Request, Response, StatusCode};
 use serde_json::{Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::check_durable_name;
+use streamcast_streams::{
+    AdminCall, AdminError, AdminErrorKind, AdminRequest, BatchApiError, BrokerAdmin, GrantScope, InvalidAdminRequest,
+    required_action, try_spawn_blocking,
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use super::error::{AdminError, AdminErrorKind, AdminTransportError};
-use super::request::{AdminRequest, GrantScope, required_action};
-use super::service::{AdminCall, AdminService};
-use crate::batches::{BatchApiError, HttpBatchApiBackend, try_spawn_blocking};
+use super::error::{AdminTransportError, status_of};
+use super::node::NodeAdmin;
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::body::read_body;
 use crate::http::response::{authentication_required, json, method_not_allowed, with_content_type, with_header};
@@ -44,15 +46,14 @@ type RunningOperation = Pin<Box<dyn Future<Output = Result<Value, AdminError>> +
 /// The admin API on one kind of listener. The Unix socket and the network have separate endpoints, so that remote
 /// callers cannot lock out the local operator.
 pub(crate) struct AdminEndpoint {
-    service: Arc<dyn AdminService>,
+    service: Arc<BrokerAdmin>,
+    node: Arc<dyn NodeAdmin>,
     slots: Arc<Semaphore>,
-    /// Enforces the quota on streams.
-    batches: Option<Arc<HttpBatchApiBackend>>,
 }
 
 impl AdminEndpoint {
-    pub(crate) fn new(service: Arc<dyn AdminService>, batches: Option<Arc<HttpBatchApiBackend>>) -> Self {
-        Self { service, slots: Arc::new(Semaphore::new(MAX_OPERATIONS)), batches }
+    pub(crate) fn new(service: Arc<BrokerAdmin>, node: Arc<dyn NodeAdmin>) -> Self {
+        Self { service, node, slots: Arc::new(Semaphore::new(MAX_OPERATIONS)) }
     }
 
     /// Whether the generic audit line is omitted for `path`: reads change nothing, and appended rows record themselves.
@@ -85,10 +86,10 @@ impl AdminEndpoint {
         if let Some(Err(denied)) = caller.as_ref().map(|caller| authorize(caller, action, &request)) {
             return denied;
         }
-        let quota_permit = match (&request, caller.as_ref().zip(self.batches.as_ref())) {
-            (AdminRequest::Create(args), Some((caller, batches))) if check_durable_name(&args.stream).is_ok() => {
+        let quota_permit = match (&request, caller.as_ref()) {
+            (AdminRequest::Create(args), Some(caller)) if check_durable_name(&args.stream).is_ok() => {
                 let schema_bytes = args.schema.as_ref().map_or(0, |schema| schema.to_string().len());
-                match batches.reserve_stream(caller.stream_owner(), (&args.stream, schema_bytes)).await {
+                match self.service.batches.reserve_stream(caller.stream_owner(), (&args.stream, schema_bytes)).await {
                     Ok(permit) => permit,
                     Err(error) => return reservation_refused(error),
                 }
@@ -98,13 +99,18 @@ impl AdminEndpoint {
         let audit = (!Self::is_unaudited(head.uri.path())).then(|| (principal.to_owned(), operation.to_owned()));
         let (progress, updates) = watch::channel(Value::Null);
         let service = Arc::clone(&self.service);
+        let node = Arc::clone(&self.node);
         let task = try_spawn_blocking(move || {
             let _held = (slot, quota_permit);
             let stream = request.stream().map(str::to_owned);
             let is_visible =
                 |name: &str| caller.as_ref().is_none_or(|it| it.allows(action, AuthResource::Stream(name)));
             let progress = |value| drop(progress.send_replace(value));
-            let result = service.execute(request, AdminCall { is_visible: &is_visible, progress: &progress });
+            let result = match request {
+                AdminRequest::Status {} => service.check_running().map(|()| node.status()),
+                AdminRequest::Handover { to } => service.check_running().and_then(|()| node.hand_over(to)),
+                request => service.execute(request, AdminCall { is_visible: &is_visible, progress: &progress }),
+            };
             if let Some((principal, operation)) = audit {
                 let error = result.as_ref().err().map(|error| error.message.as_str());
                 tracing::info!(target: "audit", principal, operation, stream, error, "admin operation");
@@ -127,10 +133,10 @@ impl AdminEndpoint {
         }
         let body = match read_body(request.into_body(), MAX_BODY_BYTES).await {
             Ok(body) => body,
-            Err(error) => return plain_response(Err(AdminTransportError::InvalidRequest(error.to_string()).into())),
+            Err(error) => return plain_response(Err(InvalidAdminRequest(error.to_string()).into())),
         };
-        let service = Arc::clone(&self.service);
-        let Some(task) = try_spawn_blocking(move || service.upgrade(&body, uid)) else {
+        let node = Arc::clone(&self.node);
+        let Some(task) = try_spawn_blocking(move || node.upgrade(&body, uid)) else {
             return plain_response(Err(AdminTransportError::Busy.into()));
         };
         let running = async { task.await.unwrap_or_else(|_| Err(AdminTransportError::Aborted.into())) };
@@ -145,7 +151,7 @@ impl AdminEndpoint {
         let slot = tokio::time::timeout(SLOT_TIMEOUT, Arc::clone(&self.slots).acquire_owned()).await;
         let Ok(Ok(slot)) = slot else { return Err(AdminTransportError::Busy.into()) };
         let body = read_body(body, MAX_BODY_BYTES).await;
-        let body = body.map_err(|error| AdminTransportError::InvalidRequest(error.to_string()))?;
+        let body = body.map_err(|error| InvalidAdminRequest(error.to_string()))?;
         // Parsing megabytes would delay the other connections of the HTTP thread.
         let operation = operation.to_owned();
         let parsed = try_spawn_blocking(move || Ok((slot, AdminRequest::parse(&operation, &body)?)));
@@ -177,9 +183,9 @@ fn authorize(
 }
 
 /// The response for a stream that cannot be counted against its creator's quota, in the error format of the admin API.
-fn reservation_refused(BatchApiError { status, code, message, .. }: BatchApiError) -> Response<Body> {
+fn reservation_refused(BatchApiError { kind, code, message, .. }: BatchApiError) -> Response<Body> {
     let error = AdminError { kind: AdminErrorKind::Unavailable, code: Some(code.to_owned()), message, help: None };
-    let status = StatusCode::from_u16(status).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
+    let status = crate::http::batches::response::status_of(kind);
     with_header(json(status, json!({"error": error}).to_string()), RETRY_AFTER, HeaderValue::from_static("1"))
 }
 
@@ -187,7 +193,7 @@ fn plain_response(result: Result<Value, AdminError>) -> Response<Body> {
     match result {
         Ok(result) => json(StatusCode::OK, result.to_string()),
         Err(error) => {
-            let status = StatusCode::from_u16(error.kind.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+            let status = status_of(error.kind);
             json(status, json!({"error": error}).to_string())
         }
     }

@@ -12,13 +12,13 @@ use axum::http::{HeaderValue, Method, Response, StatusCode, Uri};
 use serde_json::{Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::percent_decode;
+use streamcast_streams::{BatchApiError, BatchApiStreamHandle, ErrorKind, HttpBatchApiBackend, LogTableMetadata};
 
 use super::auth::caller::AuthenticatedHttpCaller;
-use super::batches::response::authorize;
+use super::batches::response::{authorize, status_of};
 use super::control::query_pairs;
 use super::response::{self, json_chunked, with_challenge, with_header};
 use super::routes::no_store;
-use crate::batches::{BatchApiError, BatchApiStreamHandle, HttpBatchApiBackend, LogTableMetadata};
 
 const STREAMS_NAMESPACE: &str = "streams";
 const LOGS_NAMESPACE: &str = "logs";
@@ -57,7 +57,7 @@ pub(crate) async fn respond(
 
 /// Returns the catalog's response for a request that authentication rejected with `status`.
 pub(crate) fn authentication_rejection(status: StatusCode) -> Response<Body> {
-    error_response(BatchApiError::new(status.as_u16(), "rejected", "authentication failed; send a valid bearer token"))
+    envelope(status, "rejected", "authentication failed; send a valid bearer token")
 }
 
 struct CatalogRequest<'a> {
@@ -68,7 +68,7 @@ struct CatalogRequest<'a> {
 impl CatalogRequest<'_> {
     async fn route(&self, method: &Method, uri: &Uri) -> Result<Response<Body>, BatchApiError> {
         if !matches!(*method, Method::GET | Method::HEAD) {
-            return Err(BatchApiError::new(403, "forbidden", "the catalog is read-only"));
+            return Err(BatchApiError::new(ErrorKind::Forbidden, "forbidden", "the catalog is read-only"));
         }
         let path = uri.path().strip_prefix("/iceberg/v1/").unwrap_or_default();
         let segments: Vec<String> = path.split('/').map(|part| percent_decode(part.as_bytes(), false)).collect();
@@ -91,7 +91,7 @@ impl CatalogRequest<'_> {
                 let metadata = self.service.log_table(&stream, number).await?;
                 return Ok(load_table_result(metadata.ok_or_else(|| no_such_table(namespace, table))?));
             }
-            _ => return Err(BatchApiError::new(404, "not_found", "no such catalog endpoint")),
+            _ => return Err(BatchApiError::new(ErrorKind::NotFound, "not_found", "no such catalog endpoint")),
         };
         Ok(response::json(StatusCode::OK, body.to_string()))
     }
@@ -116,14 +116,14 @@ impl CatalogRequest<'_> {
         let stream = match self.service.find(name) {
             // The lookup also accepts stream ids, to which grants do not apply.
             Ok(stream) if stream.served.name == name => stream,
-            Err(error) if error.status >= 500 => return Err(error),
+            Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::Unavailable) => return Err(error),
             _ => return Err(missing()),
         };
         let (_, logs) = self.service.log_numbers(vec![Arc::clone(&stream)]).await?.pop().ok_or_else(missing)?;
         match (tables_of(namespace, name, &logs).into_iter().find(|(known, _)| known == table), &logs[..]) {
             (Some((_, number)), _) => Ok((stream, number)),
             (None, [first, .., last]) if namespace == STREAMS_NAMESPACE => Err(BatchApiError::new(
-                404,
+                ErrorKind::NotFound,
                 "no_such_table",
                 format!(
                     "stream {name:?} has one table per log; read \"{name}-v{first}\" to \"{name}-v{last}\" in the \
@@ -155,12 +155,20 @@ fn list_namespaces(query: &str) -> Result<Value, BatchApiError> {
 fn check_namespace(namespace: &str) -> Result<(), BatchApiError> {
     match namespace {
         STREAMS_NAMESPACE | LOGS_NAMESPACE => Ok(()),
-        _ => Err(BatchApiError::new(404, "no_such_namespace", format!("namespace {namespace:?} does not exist"))),
+        _ => Err(BatchApiError::new(
+            ErrorKind::NotFound,
+            "no_such_namespace",
+            format!("namespace {namespace:?} does not exist"),
+        )),
     }
 }
 
 fn no_such_table(namespace: &str, table: &str) -> BatchApiError {
-    BatchApiError::new(404, "no_such_table", format!("table {table:?} does not exist in namespace {namespace:?}"))
+    BatchApiError::new(
+        ErrorKind::NotFound,
+        "no_such_table",
+        format!("table {table:?} does not exist in namespace {namespace:?}"),
+    )
 }
 
 fn no_content() -> Response<Body> {
@@ -178,7 +186,11 @@ fn load_table_result(table: LogTableMetadata) -> Response<Body> {
 
 /// Builds Iceberg's `IcebergErrorResponse`.
 pub(crate) fn error_response(error: BatchApiError) -> Response<Body> {
-    let kind = match (error.status, error.code) {
+    envelope(status_of(error.kind), error.code, &error.message)
+}
+
+fn envelope(status: StatusCode, code: &str, message: &str) -> Response<Body> {
+    let kind = match (status.as_u16(), code) {
         (_, "no_such_table") => "NoSuchTableException",
         (_, "no_such_namespace") => "NoSuchNamespaceException",
         (401, _) => "NotAuthorizedException",
@@ -187,10 +199,9 @@ pub(crate) fn error_response(error: BatchApiError) -> Response<Body> {
         (429 | 503, _) => "ServiceUnavailableException",
         _ => "ServiceFailureException",
     };
-    let status = StatusCode::from_u16(error.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let body = json!({"error": {"message": error.message, "type": kind, "code": error.status}});
+    let body = json!({"error": {"message": message, "type": kind, "code": status.as_u16()}});
     let response = response::json(status, body.to_string());
-    match error.status {
+    match status.as_u16() {
         401 => with_challenge(response),
         429 | 503 => with_header(response, RETRY_AFTER, HeaderValue::from_static("1")),
         _ => response,

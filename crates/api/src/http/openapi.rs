@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn every_control_error_is_described() {
         let text = build_document().to_json().expect("a document");
-        for error in crate::registry::ControlApiError::ALL {
+        for error in streamcast_streams::ControlApiError::ALL {
             assert!(text.contains(&format!("`{}`", error.code())), "{error}");
         }
     }

@@ -17,6 +17,7 @@ use prometheus::core::Collector;
 use prometheus::{IntCounterVec, IntGaugeVec, Opts};
 use streamcast_auth::{AuthAction, AuthResource, TICKET_LIFETIME};
 use streamcast_proto::WebSocketCloseReason;
+use streamcast_streams::BatchApiError;
 use streamcast_sys::{BrokerTelemetry, clock_ahead_s};
 use tower::ServiceExt;
 
@@ -38,7 +39,6 @@ use super::response::{
 use super::settings::HttpSettings;
 use super::{batches, console, control, cors, host, iceberg_catalog, normalize, openapi, page};
 use crate::admin::{ADMIN_API_PREFIX, AdminEndpoint};
-use crate::batches::BatchApiError;
 use crate::query::{QUERY_PATH, QueryEndpoint};
 
 /// Default path of the statistics. If statistics are disabled, this path returns a JSON `not_found` error.
@@ -90,8 +90,8 @@ impl HttpRequestDispatcher {
             let router = router(&settings).with_state(WeakHttpDispatcherRef(app.clone()));
             let history = Arc::default();
             Self {
-                admin: settings.admin.clone().map(|admin| AdminEndpoint::new(admin, settings.batches.clone())),
-                socket_admin: settings.admin.clone().map(|admin| AdminEndpoint::new(admin, None)),
+                admin: settings.admin.clone().map(|(service, node)| AdminEndpoint::new(service, node)),
+                socket_admin: settings.admin.clone().map(|(service, node)| AdminEndpoint::new(service, node)),
                 query,
                 forwarder,
                 settings,
@@ -312,10 +312,10 @@ impl HttpRequestDispatcher {
         // times out.
         limits.request_timeout = limits.request_timeout.saturating_sub(2 * limits.drain_timeout);
         activity.expired(&limits).await;
-        BatchApiError::unavailable(
+        batches::response::ErrorResponse(BatchApiError::unavailable(
             "the request timed out (upload time included); a change that has started will still complete; \
              on a slow link, send smaller batches",
-        )
+        ))
         .into_response()
     }
 

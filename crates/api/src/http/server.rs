@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_shards::{ConnectionLimit, ParsedRequestHead, is_unix_socket, parse_request_head, peer_address};
+use streamcast_streams::VALIDATOR_STACK_BYTES;
 use streamcast_sys::{BrokerTelemetry, LogRateLimiter};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
@@ -19,7 +20,6 @@ use super::response::HttpServerError;
 use super::routes::HttpRequestDispatcher;
 use super::settings::HttpSettings;
 use crate::admin::serve_socket;
-use crate::batches::limits::VALIDATOR_STACK_BYTES;
 
 /// Number of connections that are started before other tasks run. A burst thus waits in the queue, where it needs no
 /// buffers, and eviction keeps up with it.

@@ -7,13 +7,12 @@ use std::time::Duration;
 use streamcast_auth::{Authenticator, QuotaAccount, QuotaPermit, WebSocketAuthorization};
 use streamcast_session::{EstablishedTlsSession, ReloadableTlsConfig};
 use streamcast_shards::ConnectionLimit;
+use streamcast_streams::{BrokerAdmin, HttpBatchApiBackend, StreamRegistry, StreamRegistrySettings};
 
 use super::host::HostHttpSettings;
 use super::routing::RequestRouter;
-use crate::admin::AdminService;
-use crate::batches::HttpBatchApiBackend;
+use crate::admin::NodeAdmin;
 use crate::query::SqlService;
-use crate::registry::{StreamRegistry, StreamRegistrySettings};
 
 /// Callback that returns a connection to a shard after it has upgraded from HTTP to WebSocket.
 ///
@@ -59,7 +58,7 @@ pub struct HttpSettings {
     /// The batch API; `None` disables it.
     pub batches: Option<Arc<HttpBatchApiBackend>>,
     /// The admin API; `None` disables it.
-    pub admin: Option<Arc<dyn AdminService>>,
+    pub admin: Option<(Arc<BrokerAdmin>, Arc<dyn NodeAdmin>)>,
     /// Executes SQL queries; with `None`, `/v1/query` answers 501.
     pub sql: Option<Arc<dyn SqlService>>,
     /// TLS certificates. If set, every TCP connection must use TLS.

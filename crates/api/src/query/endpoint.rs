@@ -15,10 +15,10 @@ use prometheus::core::Collector as _;
 use prometheus::proto::MetricFamily;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts};
 use streamcast_auth::{AuthAction, AuthResource, PoolShare, SharedPool};
+use streamcast_streams::wait_for_share;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::service::{QueryTransportError, SqlError, SqlOutput, SqlRequest, SqlService, StreamReadCheck};
-use crate::batches::quotas::wait_for_share;
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::body::read_body;
 use crate::http::connection::activity::ConnectionTimeoutTracker;

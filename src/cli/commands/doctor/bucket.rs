@@ -7,10 +7,11 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use streamcast_proto::{DiagnosticDisplayExt as _, is_s3_uri};
 use streamcast_store::{ObjectStoreClient, S3ConditionalWriteSupport, StoreError};
+use streamcast_streams::store_config;
 use streamcast_sys::block_on;
 
 use super::report::DoctorCheckResult;
-use crate::broker::{store_config, with_signals_blocked};
+use crate::broker::with_signals_blocked;
 use crate::config::BrokerConfig;
 
 const NAME: &str = "bucket";

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamcast_api::check_ndjson_rows;
 use streamcast_lake::LifecycleError;
+use streamcast_streams::check_ndjson_rows;
 use streamcast_table::{BulkLoadFileReader, BulkLoadRowBatch, InputFile, ParquetCodecError, TableLayout};
 
 use super::Load;

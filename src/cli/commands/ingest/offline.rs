@@ -5,11 +5,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use streamcast_journal::JournalAccess as _;
 use streamcast_lake::{BulkLoadProgress, CatalogError, CommittedBulkLoadRange, LifecycleError};
 use streamcast_proto::{Schema, json};
+use streamcast_streams::AppendedRows;
 use streamcast_table::TableLayout;
 
 use super::Load;
 use super::input::check_input;
-use crate::broker::AppendedRows;
 use crate::cli::data_root::ensure_data_root_exists;
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};

@@ -4,14 +4,13 @@
 
 use std::time::Duration;
 
-use streamcast_api::{AdminErrorKind, AdminRequest};
 use streamcast_lake::LifecycleError;
 use streamcast_proto::Schema;
+use streamcast_streams::{AdminErrorKind, AdminRequest, AppendedRows, StreamDetails, StreamState};
 use streamcast_table::TableLayout;
 
 use super::Load;
 use super::input::{CHUNK_BYTES, LoadError, check_input, read_input};
-use crate::broker::{AppendedRows, StreamDetails, StreamState};
 use crate::cli::admin::{AdminCallError, BrokerConnection};
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};

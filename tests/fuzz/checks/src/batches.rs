@@ -1,20 +1,21 @@
-//! Checks for the insert body parser and the cursor codec of streamcast-api.
+//! Checks for the insert body parser and the cursor codec of streamcast-streams.
 
-#[path = "../../../../crates/api/src/batches/body.rs"]
+#[path = "../../../../crates/streams/src/entries/body.rs"]
 mod body;
-#[path = "../../../../crates/api/src/batches/error.rs"]
+#[path = "../../../../crates/streams/src/entries/error.rs"]
 mod error;
-#[path = "../../../../crates/api/src/batches/limits.rs"]
+#[path = "../../../../crates/streams/src/entries/limits.rs"]
 mod limits;
-#[path = "../../../../crates/api/src/batches/scan.rs"]
+#[path = "../../../../crates/streams/src/entries/scan.rs"]
 mod scan;
-#[path = "../../../../crates/api/src/batches/token.rs"]
+#[path = "../../../../crates/streams/src/entries/token.rs"]
 mod token;
 
 use serde::de::IgnoredAny;
 use streamcast_proto::{PublishFrameParser, Schema};
 
 use self::body::parse_insert;
+use self::error::ErrorKind;
 use self::limits::MAX_ENTRIES;
 use self::token::CursorCodec;
 use crate::SCHEMAS;
@@ -50,7 +51,10 @@ fn check_insert_body(body: &[u8], schema: Option<&Schema>) {
             };
             assert_eq!(reparsed.rows.body, insert.rows.body);
         }
-        Err(error) => assert!(matches!(error.status, 400 | 413 | 422), "{error}"),
+        Err(error) => assert!(
+            matches!(error.kind, ErrorKind::Invalid | ErrorKind::TooLarge | ErrorKind::Unprocessable),
+            "{error}"
+        ),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The properties that the fuzz targets check. Each `check_` function panics if its input violates one.
 //!
-//! The libFuzzer programs in `fuzz/` and the replay of their seeds both call this crate. The parsers of the auth, api and
+//! The libFuzzer programs in `fuzz/` and the replay of their seeds both call this crate. The parsers of the auth, streams and
 //! table crates are crate-private, so they are included by path. That also keeps SQLite, Arrow and the HTTP server out
 //! of the sanitizer build.
 

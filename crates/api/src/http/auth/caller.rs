@@ -11,8 +11,8 @@ use streamcast_auth::{
     AccessEvent, AuthAction, AuthOutcome, AuthRejection, AuthRequestHead, AuthResource, Authenticator,
     EventStreamTicket, GrantSet, Principal, QuotaAccount, ResourcePattern, WebSocketAuthorization, is_local_request,
 };
+use streamcast_streams::HttpBatchApiBackend;
 
-use crate::batches::HttpBatchApiBackend;
 use crate::http::batches::is_event_stream_request;
 use crate::http::connection::upgrade::is_websocket_upgrade;
 use crate::http::response::{authentication_required, error_envelope, error_envelope_with_message, forbidden};

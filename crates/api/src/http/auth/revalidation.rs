@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use streamcast_auth::AuthAction;
+use streamcast_streams::{BatchApiError, ErrorKind};
 
 use super::caller::AuthenticatedHttpCaller;
-use crate::batches::BatchApiError;
 
 /// Interval between authorization checks of a long-running request.
 const REVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,6 +47,6 @@ impl CredentialRevalidator {
             return Ok(());
         }
         let message = "the request's credentials have expired or no longer grant access";
-        Err(BatchApiError::new(401, "authentication_required", message))
+        Err(BatchApiError::new(ErrorKind::Unauthenticated, "authentication_required", message))
     }
 }

@@ -3,9 +3,7 @@
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
-
-use crate::batches::BatchApiError;
-use crate::batches::memory_budget::MemoryReservation;
+use streamcast_streams::{BatchApiError, MemoryReservation};
 
 /// Ties a memory reservation to a response chunk, so that the reservation is held until the chunk has been sent.
 pub(crate) fn with_reservation(chunk: impl Into<Bytes>, reservation: &MemoryReservation) -> Bytes {

@@ -11,26 +11,21 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use streamcast_auth::{AuthAction, SharedPool};
 use streamcast_proto::{RangeParams, RangeStart};
+use streamcast_streams::{
+    BatchApiError, BatchApiStreamHandle, CachedReadPage, DEFAULT_PAGE_ROWS, InsertBodyFormat, InsertRateLimits,
+    MAX_BODY_BYTES, MAX_PAGE_ROWS, MAX_POLL_WAIT, MAX_QUEUE_WAIT, ReadRequest, memory_exhausted, wait_for_share,
+};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::BATCH_API_PREFIX;
 use super::chunked::chunked_body;
+use super::chunks::{ArrowResponseChunkIterator, InsertResponseChunkIterator, NdjsonResponseChunkIterator};
 use super::query::QueryParams;
+use super::render;
 use super::request::BatchApiRequestParts;
 use super::response::{HandlerResult, too_large};
 use super::streaming::{self, StartCursorFormat};
 use super::streams::find;
-use crate::batches::limits::{DEFAULT_PAGE_ROWS, MAX_BODY_BYTES, MAX_PAGE_ROWS, MAX_POLL_WAIT, MAX_QUEUE_WAIT};
-use crate::batches::memory_budget;
-use crate::batches::quotas::{InsertRateLimits, wait_for_share};
-use crate::batches::read::chunks::{
-    ArrowResponseChunkIterator, InsertResponseChunkIterator, NdjsonResponseChunkIterator,
-};
-use crate::batches::read::coalesce::CachedReadPage;
-use crate::batches::read::page::ReadRequest;
-use crate::batches::read::render;
-use crate::batches::write::insert::InsertBodyFormat;
-use crate::batches::{BatchApiError, BatchApiStreamHandle};
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::body::read_body;
 use crate::http::connection::chunked_body::{body_with_suffix, limit_chunk_size};
@@ -111,7 +106,7 @@ async fn read_metered(
         if received > UNMETERED_BODY_BYTES && permit.is_none() {
             let share =
                 request.service.body_budget.share(request.caller.quota_account().as_ref(), SharedPool::RequestBodies);
-            let share = wait_for_share(share, bytes, MAX_QUEUE_WAIT).await.ok_or_else(memory_budget::exhausted)?;
+            let share = wait_for_share(share, bytes, MAX_QUEUE_WAIT).await.ok_or_else(memory_exhausted)?;
             permit = Some((request.service.reserve_body_memory(bytes).await?, share));
         }
         if received == part.len() {
@@ -180,10 +175,10 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
         None => ResponseFormat::negotiate(accepts),
         Some("json") => ResponseFormat::JsonPage,
         Some("arrow") => ResponseFormat::Arrow,
-        Some(_) => return Err(BatchApiError::invalid("format must be json or arrow")),
+        Some(_) => return Err(BatchApiError::invalid("format must be json or arrow").into()),
     };
     if format != ResponseFormat::EventStream && query.get("ticket").or_else(|| query.get("lastEventId")).is_some() {
-        return Err(BatchApiError::invalid("ticket and lastEventId apply only to event streams"));
+        return Err(BatchApiError::invalid("ticket and lastEventId apply only to event streams").into());
     }
     let wait = Duration::from_secs_f64(query.seconds("wait", MAX_POLL_WAIT.as_secs_f64())?);
     let is_download = matches!(format, ResponseFormat::Ndjson | ResponseFormat::Arrow) && query.get("limit").is_none();

@@ -4,14 +4,13 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use serde_json::json;
 use streamcast_auth::AuthAction;
+use streamcast_streams::{MAX_LISTED, erasure_view};
 
 use super::entries::read_large_body;
 use super::query::QueryParams;
 use super::request::BatchApiRequestParts;
 use super::response::HandlerResult;
 use super::streams::{find, find_managed};
-use crate::batches::erasure_view;
-use crate::batches::limits::MAX_LISTED;
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::response;
 

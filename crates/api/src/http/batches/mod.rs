@@ -1,11 +1,13 @@
 //! HTTP routes of the batch API under `/v1/streams` (`docs/reference/http-api.md`).
 
 pub(crate) mod chunked;
+mod chunks;
 pub(crate) mod entries;
 pub(crate) mod erasures;
 pub(crate) mod error_responses;
 pub(crate) mod openapi;
 pub(crate) mod query;
+mod render;
 pub(crate) mod request;
 pub(crate) mod response;
 pub(crate) mod retention;

@@ -1,6 +1,6 @@
 //! Strict query string parsing for the batch API.
 
-use crate::batches::BatchApiError;
+use streamcast_streams::BatchApiError;
 
 /// Percent-decoded query parameters, each of which occurs at most once.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -86,6 +86,7 @@ fn decode(text: &str) -> Result<String, BatchApiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use streamcast_streams::ErrorKind;
 
     #[test]
     fn parameters_are_decoded_and_checked() {
@@ -98,7 +99,11 @@ mod tests {
             (Ok(5), Ok(0.0))
         );
         for bad in ["x=1", "after=1&after=2", "after=%", "after=%4", "after=%zz", "after=%ff"] {
-            assert_eq!(QueryParams::parse(Some(bad), &known).map_err(|error| error.status), Err(400), "{bad}");
+            assert_eq!(
+                QueryParams::parse(Some(bad), &known).map_err(|error| error.kind),
+                Err(ErrorKind::Invalid),
+                "{bad}"
+            );
         }
         for bad in
             ["limit=0", "limit=11", "limit=", "limit=-1", "limit=%2B1", "limit=x", "wait=-1", "wait=31", "wait=NaN"]

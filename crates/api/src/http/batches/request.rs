@@ -9,8 +9,9 @@ use axum::http::Response;
 use axum::http::header::{HeaderMap, IF_MATCH, IF_NONE_MATCH};
 use axum::http::request::Parts;
 use axum::response::IntoResponse as _;
+use streamcast_streams::{BatchApiError, HttpBatchApiBackend};
 
-use crate::batches::{BatchApiError, HttpBatchApiBackend};
+use super::response::ErrorResponse;
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::connection::activity::ConnectionTimeoutTracker;
 
@@ -58,12 +59,14 @@ impl FromRequestParts<Arc<HttpBatchApiBackend>> for BatchApiRequestParts {
         let stream = match RawPathParams::from_request_parts(parts, service).await {
             Ok(params) => params.iter().next().map(|(_, stream)| stream.to_owned()).unwrap_or_default(),
             Err(RawPathParamsRejection::InvalidUtf8InPathParam(_)) => {
-                return Err(BatchApiError::invalid("the path is not percent-encoded UTF-8").into_response());
+                return Err(
+                    ErrorResponse(BatchApiError::invalid("the path is not percent-encoded UTF-8")).into_response()
+                );
             }
             Err(_) => String::new(),
         };
         if !parts.method.is_safe() {
-            reject_query_and_preconditions(parts).map_err(BatchApiError::into_response)?;
+            reject_query_and_preconditions(parts).map_err(|error| ErrorResponse(error).into_response())?;
         }
         let Ok(caller) = AuthenticatedHttpCaller::from_request_parts(parts, service).await;
         Ok(Self {

@@ -5,23 +5,49 @@ use axum::http::header::{HeaderValue, RETRY_AFTER};
 use axum::http::{Response, StatusCode};
 use axum::response::IntoResponse;
 use streamcast_auth::{AuthAction, AuthResource};
+use streamcast_streams::{BatchApiError, ErrorKind, HttpBatchApiBackend, RETRY_AFTER_DETAIL};
 
-use crate::batches::quotas::RETRY_AFTER_DETAIL;
-use crate::batches::{BatchApiError, HttpBatchApiBackend};
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::content_encoding::with_accept_identity;
 use crate::http::response::{json, with_challenge, with_header};
 
 /// Return type of the batch API's HTTP handlers.
-pub(crate) type HandlerResult = Result<Response<Body>, BatchApiError>;
+pub(crate) type HandlerResult = Result<Response<Body>, ErrorResponse>;
 
-impl IntoResponse for BatchApiError {
+/// An error in the format of the batch API.
+pub(crate) struct ErrorResponse(pub BatchApiError);
+
+impl<E: Into<BatchApiError>> From<E> for ErrorResponse {
+    fn from(error: E) -> Self {
+        Self(error.into())
+    }
+}
+
+/// The HTTP status of an error of this kind.
+pub(crate) fn status_of(kind: ErrorKind) -> StatusCode {
+    match kind {
+        ErrorKind::Invalid => StatusCode::BAD_REQUEST,
+        ErrorKind::Unauthenticated => StatusCode::UNAUTHORIZED,
+        ErrorKind::Forbidden => StatusCode::FORBIDDEN,
+        ErrorKind::NotFound => StatusCode::NOT_FOUND,
+        ErrorKind::Conflict => StatusCode::CONFLICT,
+        ErrorKind::Gone => StatusCode::GONE,
+        ErrorKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        ErrorKind::UnsupportedEncoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+        ErrorKind::Unprocessable => StatusCode::UNPROCESSABLE_ENTITY,
+        ErrorKind::Busy => StatusCode::TOO_MANY_REQUESTS,
+        ErrorKind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+        ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+    }
+}
+
+impl IntoResponse for ErrorResponse {
     fn into_response(self) -> Response<Body> {
-        let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let response = json(status, self.body());
+        let status = status_of(self.0.kind);
+        let response = json(status, self.0.body());
         match status {
             StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
-                let seconds = self.details.as_ref().and_then(|details| details.get(RETRY_AFTER_DETAIL)?.as_u64());
+                let seconds = self.0.details.as_ref().and_then(|details| details.get(RETRY_AFTER_DETAIL)?.as_u64());
                 with_header(response, RETRY_AFTER, HeaderValue::from(seconds.unwrap_or(1)))
             }
             StatusCode::UNSUPPORTED_MEDIA_TYPE => with_accept_identity(response),
@@ -59,9 +85,9 @@ pub(crate) fn authorize_management(
 fn denied(caller: &AuthenticatedHttpCaller) -> BatchApiError {
     if caller.principal().is_anonymous() {
         // Respond with 401 rather than 403, because an anonymous caller might succeed with credentials.
-        return BatchApiError::new(401, "authentication_required", "authentication required");
+        return BatchApiError::new(ErrorKind::Unauthenticated, "authentication_required", "authentication required");
     }
-    BatchApiError::new(403, "forbidden", "the caller lacks the required grant")
+    BatchApiError::new(ErrorKind::Forbidden, "forbidden", "the caller lacks the required grant")
 }
 
 #[cfg(test)]
@@ -76,7 +102,7 @@ mod tests {
             let error =
                 authorize(&AuthenticatedHttpCaller::for_test(name, GrantSet::default()), AuthAction::DataRead, "r")
                     .expect_err("refused");
-            let response = error.into_response();
+            let response = ErrorResponse(error).into_response();
             assert_eq!(response.status().as_u16(), status);
             assert_eq!(response.headers().contains_key("www-authenticate"), status == 401);
         }

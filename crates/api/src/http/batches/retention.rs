@@ -9,16 +9,15 @@ use axum::routing::get;
 use serde::Deserialize;
 use serde_json::{Number, Value, json};
 use streamcast_auth::AuthAction;
+use streamcast_streams::{
+    BatchApiError, HttpBatchApiBackend, RetentionLimitsChange, RetentionStatus, parse_json_object, rfc3339_millis,
+};
 use utoipa::ToSchema;
 
 use super::entries::read_small_body;
 use super::request::BatchApiRequestParts;
 use super::response::HandlerResult;
 use super::streams::{find, find_managed, reject_unknown_members};
-use crate::batches::body::parse_json_object;
-use crate::batches::time::rfc3339_millis;
-use crate::batches::write::retention::{RetentionLimitsChange, RetentionStatus};
-use crate::batches::{BatchApiError, HttpBatchApiBackend};
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::response::{json, method_not_allowed};
 
@@ -97,7 +96,7 @@ async fn change(request: &BatchApiRequestParts, body: Body) -> HandlerResult {
     let mut limit = |name, max| members.shift_remove(name).map(|value| parse_limit(name, &value, max)).transpose();
     let (max_age_s, max_bytes) = (limit("maxAgeS", MAX_AGE_S)?, limit("maxBytes", MAX_BYTES)?);
     if max_age_s.is_none() && max_bytes.is_none() {
-        return Err(BatchApiError::invalid("maxAgeS or maxBytes is missing; give a limit, or null to remove it"));
+        return Err(BatchApiError::invalid("maxAgeS or maxBytes is missing; give a limit, or null to remove it").into());
     }
     reject_unknown_members(&members)?;
     let max_age_us = max_age_s.map(|limit| limit.map(|seconds| seconds.cast_signed() * 1_000_000));

@@ -7,6 +7,7 @@ use axum::body::Body;
 use axum::http::header::CONNECTION;
 use axum::response::IntoResponse as _;
 use axum::routing::{get, post};
+use streamcast_streams::{ErrorKind, HttpBatchApiBackend};
 
 use super::openapi::{
     ArrowStream, CreateStreamRequestDoc, DeleteStreamResponseDoc, EraseRowsRequestDoc, EraseRowsResponseDoc,
@@ -16,7 +17,6 @@ use super::openapi::{
 use super::request::BatchApiRequestParts;
 use super::response::HandlerResult;
 use super::{entries, erasures, error_responses, streams};
-use crate::batches::HttpBatchApiBackend;
 use crate::http::response::method_not_allowed;
 
 /// Path prefix of all batch API routes.
@@ -128,7 +128,7 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
     match entries::read(request).await {
         // Close the connection on 429, so that rejected readers do not occupy the connections reserved for other
         // requests.
-        Err(error) if error.status == 429 => Ok(([(CONNECTION, "close")], error).into_response()),
+        Err(error) if error.0.kind == ErrorKind::Busy => Ok(([(CONNECTION, "close")], error).into_response()),
         result => result,
     }
 }

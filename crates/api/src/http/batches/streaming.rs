@@ -11,18 +11,15 @@ use axum::http::{Response, StatusCode};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use streamcast_auth::AuthAction;
+use streamcast_streams::{
+    ArrowResponseEncoder, BatchApiError, BatchApiStreamHandle, CachedReadPage, FollowerRegistration, MAX_PAGE_ROWS,
+    ReadRequest, StreamingRead,
+};
 
 use super::chunked::with_reservation;
+use super::render::{self, LineFormat};
 use super::request::BatchApiRequestParts;
 use super::response::HandlerResult;
-use crate::batches::followers::FollowerRegistration;
-use crate::batches::limits::MAX_PAGE_ROWS;
-use crate::batches::read::arrow_stream::ArrowResponseEncoder;
-use crate::batches::read::coalesce::CachedReadPage;
-use crate::batches::read::follow::StreamingRead;
-use crate::batches::read::page::ReadRequest;
-use crate::batches::read::render::{self, LineFormat};
-use crate::batches::{BatchApiError, BatchApiStreamHandle};
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::connection::LongLivedResponseMarker;
 use crate::http::connection::activity::ConnectionTimeoutTracker;

@@ -9,16 +9,15 @@ use serde_json::{Map, Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::json::parse_unique;
 use streamcast_proto::schema_warnings;
+use streamcast_streams::{
+    BatchApiError, BatchApiStreamHandle, ErrorKind, MAX_LISTED, parse_json_object, rfc3339_millis,
+};
 
 use super::entries::read_small_body;
 use super::query::QueryParams;
 use super::request::BatchApiRequestParts;
 use super::response::{HandlerResult, authorize, authorize_management};
 use super::routes::BATCH_API_PREFIX;
-use crate::batches::body::parse_json_object;
-use crate::batches::limits::MAX_LISTED;
-use crate::batches::time::rfc3339_millis;
-use crate::batches::{BatchApiError, BatchApiStreamHandle};
 use crate::http::auth::audit::AuditedNewStreamName;
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::body::read_body;
@@ -69,9 +68,9 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
         Some(Value::String(name)) => name,
         None => {
             reject_members_except(&members, &["validator", "schema", "key"])?;
-            return Err(BatchApiError::invalid("name is missing"));
+            return Err(BatchApiError::invalid("name is missing").into());
         }
-        Some(_) => return Err(BatchApiError::invalid("name must be a string")),
+        Some(_) => return Err(BatchApiError::invalid("name must be a string").into()),
     };
     authorize_management(&request.service, &request.caller, &name)?;
     recheck.check(&name)?;
@@ -83,7 +82,12 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
         None | Some(Value::Null) => None,
         Some(schema @ Value::Object(_)) => Some(schema),
         Some(_) => {
-            return Err(BatchApiError::new(422, "invalid_schema", "schema must be a JSON Schema object or null"));
+            return Err(BatchApiError::new(
+                ErrorKind::Unprocessable,
+                "invalid_schema",
+                "schema must be a JSON Schema object or null",
+            )
+            .into());
         }
     };
     let key = members.shift_remove("key").map(key_columns).transpose()?;
@@ -112,14 +116,14 @@ pub(crate) async fn change(request: BatchApiRequestParts, body: Body) -> Handler
     let mut members = parse_json_object(&body)?;
     if let Some(key) = members.shift_remove("key") {
         if members.contains_key("validator") {
-            return Err(BatchApiError::invalid("change key and validator in separate requests"));
+            return Err(BatchApiError::invalid("change key and validator in separate requests").into());
         }
         reject_unknown_members(&members)?;
         let stream = request.service.set_key(&stream, key_columns(key)?).await?;
         return Ok(response::json(StatusCode::OK, view(&stream).to_string()));
     }
     let Some(value) = members.shift_remove("validator") else {
-        return Err(BatchApiError::invalid("validator is missing; give an expression, or null to remove it"));
+        return Err(BatchApiError::invalid("validator is missing; give an expression, or null to remove it").into());
     };
     reject_unknown_members(&members)?;
     let stored = request.service.set_validator(&stream, validator(value)?).await?;
@@ -136,7 +140,8 @@ pub(crate) async fn delete(request: BatchApiRequestParts, body: Body) -> Handler
     if !body.is_ok_and(|body| matches!(body.trim_ascii(), b"" | b"{}" | b"null")) {
         return Err(BatchApiError::invalid(
             "DELETE takes no body and nothing was changed; to erase entries, POST to /erasures",
-        ));
+        )
+        .into());
     }
     request.service.delete(&stream).await?;
     let response = json!({"id": stream.id, "name": stream.served.name, "state": "deleting"});
@@ -145,7 +150,8 @@ pub(crate) async fn delete(request: BatchApiRequestParts, body: Body) -> Handler
 
 fn key_columns(value: Value) -> Result<Vec<String>, BatchApiError> {
     let columns: Result<Option<Vec<String>>, _> = serde_json::from_value(value);
-    let invalid = |_| BatchApiError::new(400, "invalid_key", "key must be an array of column names, or null");
+    let invalid =
+        |_| BatchApiError::new(ErrorKind::Invalid, "invalid_key", "key must be an array of column names, or null");
     columns.map(Option::unwrap_or_default).map_err(invalid)
 }
 
@@ -153,7 +159,7 @@ fn validator(value: Value) -> Result<Option<String>, BatchApiError> {
     match value {
         Value::Null => Ok(None),
         Value::String(source) => Ok(Some(source)),
-        _ => Err(BatchApiError::new(400, "invalid_validator", "validator must be a string or null")),
+        _ => Err(BatchApiError::new(ErrorKind::Invalid, "invalid_validator", "validator must be a string or null")),
     }
 }
 
@@ -198,7 +204,7 @@ fn find_authorized(
     check_access: impl Fn(&str) -> Result<(), BatchApiError>,
 ) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
     let name = request.stream.as_str();
-    if crate::batches::name::uuid_from_id(name).is_none() {
+    if streamcast_streams::uuid_from_id(name).is_none() {
         check_access(name)?;
     } else if request.service.name_for_id(name).is_none_or(|name| check_access(&name).is_err()) {
         if !request.caller.allows(action, AuthResource::Collection) {

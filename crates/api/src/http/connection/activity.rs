@@ -216,6 +216,16 @@ impl ConnectionTimeoutTracker {
     }
 }
 
+impl streamcast_streams::FollowerConnection for ConnectionTimeoutTracker {
+    fn peer(&self) -> Option<SocketAddr> {
+        self.peer
+    }
+
+    fn request_close(&self) {
+        Self::request_close(self);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,8 +4,7 @@
 pub(crate) mod openapi;
 pub(crate) mod request;
 pub(crate) mod routes;
-#[cfg(test)]
-mod tests;
+mod status;
 
 pub(crate) use openapi::{CallerInfoErrors, ControlRoutesOpenApiDoc, ListAccessErrors};
 pub(super) use request::query_pairs;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use streamcast_streams::ControlApiError;
 use utoipa::openapi::header::HeaderBuilder;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::schema::{AdditionalProperties, Object, ObjectBuilder, Type};
@@ -11,7 +12,6 @@ use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, Response, ResponseBu
 use utoipa::{IntoParams, IntoResponses, OpenApi, ToSchema};
 
 use crate::http::openapi::{AUTHENTICATION_ERRORS, error_responses};
-use crate::registry::ControlApiError;
 
 /// OpenAPI description of the control API's routes.
 #[derive(OpenApi)]
@@ -354,7 +354,7 @@ macro_rules! error_responses {
             fn responses() -> BTreeMap<String, RefOr<Response>> {
                 let lists: &[&[ControlApiError]] = &[$($list,)* &[$(ControlApiError::$fault),+]];
                 let faults = lists.concat();
-                let codes: Vec<_> = faults.into_iter().map(ControlApiError::status_and_code).collect();
+                let codes: Vec<_> = faults.into_iter().map(|error| (super::status::status_of(error), error.code())).collect();
                 error_responses("ErrorEnvelope", &[AUTHENTICATION_ERRORS, codes.as_slice()].concat())
             }
         }

@@ -8,10 +8,10 @@ use axum::http::{HeaderMap, Request};
 use http_body_util::LengthLimitError;
 use streamcast_proto::json::JsonValue;
 use streamcast_proto::{json, percent_decode};
+use streamcast_streams::{ControlApiError, StreamListCursor};
 
 use crate::http::body::read_body;
 use crate::http::content_encoding;
-use crate::registry::{ControlApiError, StreamListCursor};
 
 /// Maximum length of an idempotency key in characters.
 const MAX_KEY_CHARS: usize = 128;

@@ -11,18 +11,17 @@ use axum::http::{HeaderValue, Request, Response, StatusCode, Uri};
 use axum::routing::{get, post, put};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::is_managed_name;
+use streamcast_streams::{
+    ControlApiError, ErrorKind, HttpBatchApiBackend, IdempotentStreamChangeRequest, StoredIdempotentResponse,
+    StreamChangeKind, StreamChangeRequest, StreamRegistry, revision_etag, try_spawn_blocking,
+};
 use tokio::sync::Semaphore;
 
 use super::request::{idempotency_key, joined_header, json_body, parse_list_params, resource_name};
-use crate::batches::{HttpBatchApiBackend, try_spawn_blocking};
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::content_encoding::with_accept_identity;
 use crate::http::response::{error_envelope, json, method_not_allowed, with_challenge, with_header};
-use crate::registry::{
-    ControlApiError, IdempotentStreamChangeRequest, StoredIdempotentResponse, StreamChangeKind, StreamChangeRequest,
-    StreamRegistry, revision_etag,
-};
 
 /// Path prefix of all control API routes.
 pub(crate) const CONTROL_API_PREFIX: &str = "/control/v1";
@@ -294,8 +293,8 @@ async fn mutate(
             Some(batches) => batches
                 .reserve_stream(caller.stream_owner(), (&name, body.to_text().len()))
                 .await
-                .map_err(|error| match error.status {
-                    429 => ControlApiError::QuotaExceeded,
+                .map_err(|error| match error.kind {
+                    ErrorKind::Busy => ControlApiError::QuotaExceeded,
                     _ => ControlApiError::ControlEnded,
                 })?,
             None => None,
@@ -361,7 +360,7 @@ async fn respond(work: impl Future<Output = Result<Response<Body>, ControlApiErr
 
 /// Converts a control API error into its JSON response.
 fn error_response(error: ControlApiError) -> Response<Body> {
-    let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let status = StatusCode::from_u16(super::status::status_of(error)).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let response = error_envelope(status, error.code());
     match error {
         ControlApiError::AuthenticationRequired => with_challenge(response),

@@ -14,6 +14,7 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ServerConfig};
 use socket2::{SockRef, TcpKeepalive};
 use streamcast_session::ReloadableTlsConfig;
+use streamcast_streams::try_spawn_blocking;
 use streamcast_sys::{LogRateLimiter, tls_client_config};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -21,7 +22,6 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use crate::batches::try_spawn_blocking;
 use crate::http::routing::UpstreamTrust;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -6,12 +6,12 @@ use axum::body::Body;
 use axum::http::{Request, Response, StatusCode};
 use streamcast_auth::without_ticket;
 use streamcast_proto::{parse_target, percent_decode};
+use streamcast_streams::uuid_from_id;
 
 use super::client::OriginalClient;
 use super::error::ForwardError;
 use crate::admin::ADMIN_API_PREFIX;
 use crate::admin::transport::MAX_BODY_BYTES;
-use crate::batches::name::uuid_from_id;
 use crate::http::batches::BATCH_API_PREFIX;
 use crate::http::body::read_body;
 use crate::http::connection::drain::DrainableBody;

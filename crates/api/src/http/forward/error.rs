@@ -5,9 +5,9 @@ use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderValue, Response, StatusCode};
 use axum::response::IntoResponse as _;
 use serde_json::json;
+use streamcast_streams::{AdminError, AdminErrorKind, BatchApiError};
 
-use crate::admin::{AdminError, AdminErrorKind};
-use crate::batches::BatchApiError;
+use crate::http::batches::response::ErrorResponse;
 use crate::http::iceberg_catalog;
 use crate::http::response::{error_envelope_with_message, json, with_header};
 use crate::query::SqlError;
@@ -50,7 +50,7 @@ impl ForwardError {
     pub(super) fn response(self, route: &str) -> Response<Body> {
         let status = StatusCode::SERVICE_UNAVAILABLE;
         let mut response = match route {
-            "batches" => BatchApiError::unavailable(self.to_string()).into_response(),
+            "batches" => ErrorResponse(BatchApiError::unavailable(self.to_string())).into_response(),
             "iceberg" => iceberg_catalog::error_response(BatchApiError::unavailable(self.to_string())),
             "admin" => json(status, json!({"error": AdminError::new(AdminErrorKind::Unavailable, &self)}).to_string()),
             "query" => json(status, json!({"error": SqlError::new(status.as_u16(), &self)}).to_string()),

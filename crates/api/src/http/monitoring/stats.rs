@@ -6,7 +6,6 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use serde::Serialize;
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
 
-
 #[derive(Serialize)]
 struct StatsResponseBody<'a> {
     served_at: f64,

@@ -1,0 +1,43 @@
+//! Access to the Iceberg tables of a stream's logs, for the REST catalog.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::error::BatchApiError;
+use super::service::{BatchApiStreamHandle, HttpBatchApiBackend};
+
+/// The current Iceberg metadata of one log.
+#[derive(Debug, Clone)]
+pub struct LogTableMetadata {
+    /// URI of the metadata file; `None` before the log's first commit.
+    pub location: Option<String>,
+    /// The table metadata as a JSON object.
+    pub json: Bytes,
+}
+
+impl HttpBatchApiBackend {
+    /// Returns the name and the log numbers of each of `streams`.
+    pub async fn log_numbers(
+        &self,
+        streams: Vec<Arc<BatchApiStreamHandle>>,
+    ) -> Result<Vec<(String, Vec<u64>)>, BatchApiError> {
+        let directory = self.directory();
+        let read = move |stream: Arc<BatchApiStreamHandle>| {
+            Ok((stream.served.name.clone(), directory.log_numbers(stream.journal_id, &stream.served.name)?))
+        };
+        self.run_blocking(move || streams.into_iter().map(read).collect()).await
+    }
+
+    /// Returns the table metadata of the log `number`, or `None` if the stream has no such log.
+    pub async fn log_table(
+        &self,
+        stream: &BatchApiStreamHandle,
+        number: u64,
+    ) -> Result<Option<LogTableMetadata>, BatchApiError> {
+        let (directory, id, name) = (self.directory(), stream.journal_id, stream.served.name.clone());
+        let table = self.run_store_io(stream, move || directory.log_table(id, &name, number)).await;
+        // A migration or deletion during the read replaces the served stream.
+        self.check_served(stream).and(table)
+    }
+}

@@ -1,0 +1,163 @@
+//! Reads with `since`, `until`, `last` or `snapshot` (docs/reference/http-api.md#reading).
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use streamcast_journal::{PageEncoder as _, RemainingResponseLimits, ReplayPage};
+use streamcast_proto::{RangeParams, RangeStart};
+use streamcast_seek::{LatestSnapshot, RangeRequest, SeekError};
+use streamcast_sys::now_us;
+
+use super::page::ReadRequest;
+use super::projection::ProjectingEncoder;
+use crate::ErrorKind;
+use crate::entries::error::BatchApiError;
+use crate::entries::service::{BatchApiStreamHandle, HttpBatchApiBackend};
+
+/// Size at which a chunk of snapshot rows ends.
+const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
+
+/// The end of a read that stops at a time, or that returns a snapshot and stops after it.
+pub struct ReadBound {
+    snapshot: Option<Arc<LatestSnapshot>>,
+    until_us: Option<i64>,
+    /// Exclusive end offset. Unset while the `until` time lies ahead.
+    end: OnceLock<i64>,
+}
+
+impl ReadRequest {
+    /// The snapshot whose rows the read returns instead of the log's.
+    pub fn snapshot(&self) -> Option<&LatestSnapshot> {
+        self.bound.as_ref()?.snapshot.as_deref()
+    }
+
+    /// Returns `deadline`, or the read's `until` time if that is earlier.
+    pub(crate) fn wait_deadline(&self, deadline: Instant) -> Instant {
+        let Some(until_us) = self.bound.as_ref().and_then(|bound| bound.until_us) else { return deadline };
+        let remaining = Duration::from_micros(until_us.saturating_sub(now_us()).max(0).unsigned_abs());
+        Instant::now().checked_add(remaining).map_or(deadline, |until| until.min(deadline))
+    }
+}
+
+impl HttpBatchApiBackend {
+    /// Resolves `params` and sets the start and the bound of `request`. A snapshot continues at the request's cursor.
+    ///
+    /// # Errors
+    /// 400 if the parameters are refused, 429 or 503 if they cannot be resolved now.
+    pub async fn resolve_range(
+        &self,
+        stream: &BatchApiStreamHandle,
+        params: RangeParams,
+        request: &mut ReadRequest,
+    ) -> Result<(), BatchApiError> {
+        if params.is_empty() {
+            return Ok(());
+        }
+        let frontier = stream.end();
+        if request.after.is_some_and(|after| after > frontier) {
+            return Err(BatchApiError::invalid_cursor());
+        }
+        let range = RangeRequest {
+            // The read itself resolves a cursor, so only the end is looked up for it.
+            params: RangeParams { start: params.start.or(Some(RangeStart::Last(0))), ..params },
+            offset: None,
+            filter: request.filter.clone(),
+            filter_text: None,
+            index: stream.served.key_index.clone(),
+            frontier,
+            max_replay: None,
+        };
+        let resolved = self.seek.log(stream.journal_id, &stream.served.counters).resolve(range).await;
+        let resolved = resolved.map_err(|error| self.seek_failed(stream, error))?;
+        let mut end = resolved.end;
+        if resolved.snapshot.is_some() {
+            end = Some(resolved.start);
+            request.after.get_or_insert(stream.served.first_offset);
+        } else if params.start.is_some() {
+            request.after = Some(resolved.start);
+        }
+        let end = end.map(|end| request.after.map_or(end, |after| end.max(after)));
+        if end.or(resolved.until_us).is_some() {
+            let end = end.map_or_else(OnceLock::new, OnceLock::from);
+            request.bound = Some(Arc::new(ReadBound { snapshot: resolved.snapshot, until_us: resolved.until_us, end }));
+        }
+        Ok(())
+    }
+
+    /// Returns the exclusive end offset of a read, or `None` if all rows committed before the call belong to it.
+    ///
+    /// # Errors
+    /// 503 if the log cannot be read.
+    pub(crate) async fn bound_end(
+        &self,
+        stream: &BatchApiStreamHandle,
+        request: &ReadRequest,
+    ) -> Result<Option<i64>, BatchApiError> {
+        let Some(bound) = &request.bound else { return Ok(None) };
+        let log = self.seek.log(stream.journal_id, &stream.served.counters);
+        if let Some(until_us) = bound.until_us.filter(|at| bound.end.get().is_none() && log.may_have_reached(*at)) {
+            let end = log.wait_for_end(until_us).await.map_err(|error| self.seek_failed(stream, error))?;
+            bound.end.get_or_init(|| end);
+        }
+        Ok(bound.end.get().copied())
+    }
+
+    /// Whether a read that continues at `after` has returned all its rows.
+    ///
+    /// # Errors
+    /// 503 if the log cannot be read.
+    pub async fn is_finished(
+        &self,
+        stream: &BatchApiStreamHandle,
+        request: &ReadRequest,
+        after: Option<i64>,
+    ) -> Result<bool, BatchApiError> {
+        let end = self.bound_end(stream, request).await?;
+        Ok(end.is_some_and(|end| after.unwrap_or(stream.served.first_offset) >= end))
+    }
+
+    /// Returns the rows of `snapshot` from the offset `from` on that fit in `left`.
+    ///
+    /// # Errors
+    /// 503 if rows were erased since the snapshot was taken.
+    pub(super) fn snapshot_chunk(
+        &self,
+        stream: &BatchApiStreamHandle,
+        wanted: &ReadRequest,
+        snapshot: &LatestSnapshot,
+        from: i64,
+        left: RemainingResponseLimits,
+    ) -> Result<ReplayPage, BatchApiError> {
+        self.check_served(stream)?;
+        if stream.served.erased.has_erasure_from(snapshot.end()) {
+            return Err(BatchApiError::unavailable("an erasure interrupted the snapshot; request it again"));
+        }
+        let (mut encoder, mut rows) = (ProjectingEncoder::new(wanted.projection.clone()), 0);
+        let next = snapshot.rows_from(from).find(|row| {
+            let max_bytes = match rows == 0 && left.always_allow_first {
+                true => usize::MAX,
+                false => left.bytes.saturating_sub((rows + 1) * left.row_overhead_bytes),
+            };
+            let fits = rows < left.rows && encoder.bytes() < SNAPSHOT_CHUNK_BYTES && encoder.push(*row, max_bytes);
+            rows += usize::from(fits);
+            !fits
+        });
+        let data = encoder.finish().map_err(|error| self.read_failed(stream, &error.to_string()))?;
+        let (rows, done) = (rows as u32, next.is_none());
+        Ok(ReplayPage::Rows { data, rows, next: next.map_or(snapshot.end(), |row| row.offset), done })
+    }
+
+    fn seek_failed(&self, stream: &BatchApiStreamHandle, error: SeekError) -> BatchApiError {
+        match error {
+            SeekError::Busy => BatchApiError::busy(error.to_string()),
+            SeekError::Stopping => self.check_served(stream).err().unwrap_or_else(BatchApiError::not_served),
+            SeekError::Read(_) | SeekError::Refused(_) => self.read_failed(stream, &error.to_string()),
+            SeekError::TooLarge { .. } => {
+                BatchApiError::new(ErrorKind::Invalid, "snapshot_too_large", error.to_string())
+            }
+            SeekError::Invalid(_) | SeekError::Rejected(_) | SeekError::SearchLimit { .. } | SeekError::NoKey => {
+                BatchApiError::invalid(error.to_string())
+            }
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Converts the Arrow IPC body of an insert to newline-delimited JSON.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use streamcast_proto::{PublishFrameError, truncate_detail};
+use streamcast_table::PublishedArrowRows;
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::ErrorKind;
+use crate::entries::error::BatchApiError;
+use crate::entries::limits::{MAX_BODY_BYTES, MAX_ENTRIES, MAX_ENTRY_BYTES};
+use crate::entries::memory_budget::shrink_to;
+use crate::entries::service::{BatchApiStreamHandle, HttpBatchApiBackend};
+
+impl HttpBatchApiBackend {
+    /// Returns the rows of the IPC stream `body` as JSON lines, with their memory reservation. The size limits of a
+    /// JSON insert apply to them.
+    ///
+    /// # Errors
+    /// 400 for an invalid stream, 422 if its columns or values do not fit, 413 above a limit, 429 without memory.
+    pub async fn arrow_to_ndjson(
+        &self,
+        stream: &Arc<BatchApiStreamHandle>,
+        (permit, body): (Option<OwnedSemaphorePermit>, Bytes),
+    ) -> Result<(Option<OwnedSemaphorePermit>, Bytes), BatchApiError> {
+        let format = stream.arrow_format(None)?;
+        // A small body can expand, so the largest result is reserved. Holding two reservations could deadlock.
+        drop(permit);
+        let permit = self.reserve_body_memory(MAX_BODY_BYTES).await?;
+        let convert = move || {
+            let rows = PublishedArrowRows::decode(&body, &format).map_err(|error| match &error {
+                PublishFrameError::BadFrame(detail) => BatchApiError::invalid(truncate_detail(detail)),
+                PublishFrameError::Rejected(detail) => {
+                    BatchApiError::new(ErrorKind::Unprocessable, "validation_failed", truncate_detail(detail))
+                }
+            })?;
+            if rows.first_seq.is_some() {
+                return Err(BatchApiError::invalid("streamcast.seq is only supported on WebSocket connections"));
+            }
+            let mut lines = rows.ndjson.trim_ascii_end().split(|byte| *byte == b'\n').enumerate();
+            if rows.ndjson.len() > MAX_BODY_BYTES
+                || lines.any(|(index, line)| index >= MAX_ENTRIES || line.len() > MAX_ENTRY_BYTES)
+            {
+                return Err(BatchApiError::too_large(format!(
+                    "as JSON, the rows exceed {MAX_BODY_BYTES} bytes, {MAX_ENTRIES} entries or {MAX_ENTRY_BYTES} bytes \
+                     per entry"
+                )));
+            }
+            Ok(rows.ndjson)
+        };
+        let ndjson = self.run_blocking(convert).await?;
+        Ok((shrink_to(permit, ndjson.len()), ndjson.into()))
+    }
+}

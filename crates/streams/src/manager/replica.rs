@@ -1,0 +1,245 @@
+//! Replicas: the streams that a follower serves from its own journal.
+//!
+//! A replica has subscribers only, and no files or tables. It is optional, because the leader serves any stream that has
+//! none. When the follower is promoted, each stream takes the place of its replica and keeps the subscribers.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use streamcast_config::{BrokerConfig, StreamConfig};
+use streamcast_journal::{JournalAccess as _, LogRecord};
+use streamcast_lake::{GroupMembership, StreamMetadata};
+use streamcast_proto::{JournalStreamMetadata, Schema, check_durable_name};
+use streamcast_session::{ServedStream, SessionInboxMessage, load_end_offset};
+use streamcast_shards::ShardCommand;
+
+use super::build::{self, ServedStreamConstructorArgs};
+use super::lake_setup::StreamMetadataSummary;
+use super::lifecycle::current_record;
+use super::registry_runtime::{definition_config, reconcile_declarations};
+use super::startup::{StartupFailures, map_in_parallel};
+use super::stream_manager::StreamManager;
+use crate::error::ServiceError;
+use crate::{DesiredStreamState, StreamRegistry, StreamRegistryRecord, read_declarations};
+
+/// Serializes changes of replicas with the application of the log. Holds `true` once a promotion has begun.
+#[derive(Default)]
+pub(super) struct ReplicaGate(Mutex<bool>);
+
+impl ReplicaGate {
+    fn lock(&self) -> MutexGuard<'_, bool> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns `None` once a promotion has begun.
+    fn enter(&self) -> Option<MutexGuard<'_, bool>> {
+        Some(self.lock()).filter(|is_closed| !**is_closed)
+    }
+}
+
+/// The result of [`StreamManager::refresh_replicas`].
+#[derive(Default)]
+pub struct ReplicaRefresh {
+    /// Whether a stream's metadata was not available yet.
+    pub is_incomplete: bool,
+    /// Offset below which retention has removed rows, by journal id, for the streams whose metadata was read.
+    pub start_offsets: Vec<(u32, i64)>,
+}
+
+impl StreamManager {
+    /// Whether this node follows, or has not finished taking over.
+    pub fn is_follower(&self) -> bool {
+        self.telemetry.replication.is_follower.load(Relaxed)
+    }
+
+    fn replica(&self, name: &str) -> Option<Arc<ServedStream>> {
+        self.table().find(name).filter(|stream| stream.is_replica).cloned()
+    }
+
+    /// Applies records of the log, and stops the replicas that no longer match their stream. Returns whether
+    /// [`Self::refresh_replicas`] may have work.
+    ///
+    /// # Errors
+    /// Fails if a record does not continue the journal, or the journal cannot be written.
+    pub fn apply_log(&self, records: &[LogRecord]) -> Result<bool, ServiceError> {
+        let _gate = self.replica_gate.lock();
+        let changes = self.journal().apply_log(records)?;
+        for name in changes.changed.iter().chain(&changes.deleted) {
+            if let Some(replica) = self.replica_to_replace(name)? {
+                // The command may have detached the stream.
+                self.attach_replica(&replica)?;
+            }
+        }
+        Ok(changes.has_registry_changes || !changes.created.is_empty() || !changes.changed.is_empty())
+    }
+
+    /// Returns the stream's replica if its subscribers can continue with the stream as the journal has it. Otherwise
+    /// stops the replica.
+    pub(super) fn replica_to_replace(&self, name: &str) -> Result<Option<Arc<ServedStream>>, ServiceError> {
+        let Some(replica) = self.replica(name) else { return Ok(None) };
+        if self.record(name)?.is_some_and(|record| is_current(&replica, &record)) {
+            return Ok(Some(replica));
+        }
+        self.stop_replica(&replica);
+        Ok(None)
+    }
+
+    fn attach_replica(&self, replica: &ServedStream) -> Result<(), ServiceError> {
+        let (Some(id), counters) = (replica.journal_id, Arc::clone(&replica.counters)) else { return Ok(()) };
+        Ok(self.on_writer(move |writer| writer.attach(id, true, |_| counters).map(drop))??)
+    }
+
+    /// Closes a replica's subscribers, whose next attempt reaches the leader.
+    fn stop_replica(&self, replica: &ServedStream) {
+        self.table.change(|table| table.without(&replica.name).with_tombstone(replica));
+        self.remove_from_telemetry(replica);
+        for inbox in self.inboxes() {
+            inbox.send(ShardCommand::App(SessionInboxMessage::StopSubscribers { stream: Some(replica.index) }), 0);
+        }
+    }
+
+    /// Starts a replica of each stream that the leader serves, and stops the others. With `rereads_metadata`, also
+    /// replaces those whose metadata has changed, which the log does not show.
+    ///
+    /// # Errors
+    /// Fails if the journal or a bucket cannot be read.
+    pub fn refresh_replicas(
+        &self,
+        membership: &GroupMembership,
+        rereads_metadata: bool,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<ReplicaRefresh, ServiceError> {
+        let (config, journal, mut refresh) = (self.config(), self.journal(), ReplicaRefresh::default());
+        let declarations = if config.registry.is_some() { read_declarations(&journal)? } else { Vec::new() };
+        let declarations: HashMap<_, _> = declarations.iter().map(|it| (it.name.as_str(), it)).collect();
+        let mut unread = Vec::new();
+        for record in journal.streams()?.into_iter().filter(|record| check_durable_name(&record.name).is_ok()) {
+            let declared = replica_config(&config, declarations.get(record.name.as_str()).copied(), &record);
+            let settings = declared.as_ref().map(|declared| build::stream_settings(&config, declared));
+            let Some(_gate) = self.replica_gate.enter() else { return Ok(refresh) };
+            let mut replica = self.replica(&record.name);
+            if let Some(outdated) = replica.take_if(|replica| Some(&replica.settings) != settings.as_ref()) {
+                self.stop_replica(&outdated);
+            }
+            unread.extend(declared.filter(|_| rereads_metadata || replica.is_none()).map(|it| (record, it)));
+        }
+        for (record, declared) in unread.iter().take_while(|_| !is_cancelled()) {
+            match self.lake().read_group_metadata(membership, record)? {
+                Some(metadata) => {
+                    refresh.start_offsets.push((record.id, metadata.live_log.start_offset));
+                    self.start_replica(declared, record, &metadata)?;
+                }
+                None => refresh.is_incomplete = true,
+            }
+        }
+        Ok(refresh)
+    }
+
+    /// Serves the stream `read` as `metadata` describes it, unless its log has changed since.
+    fn start_replica(
+        &self,
+        declared: &StreamConfig,
+        read: &JournalStreamMetadata,
+        metadata: &StreamMetadata,
+    ) -> Result<(), ServiceError> {
+        let Some(schema) = build::compile_schema(&build::config_from_record(read.clone())?, false)? else {
+            return Ok(());
+        };
+        let summary = StreamMetadataSummary::new(self.root(), metadata, &schema);
+        let Some(_gate) = self.replica_gate.enter() else { return Ok(()) };
+        let is_same_log = |now: &JournalStreamMetadata| now.stream_id == read.stream_id && now.log == read.log;
+        let Some(record) = self.record(&read.name)?.filter(is_same_log) else { return Ok(()) };
+        match self.replica(&record.name) {
+            Some(replica) if replica.retired == summary.retired => return Ok(()),
+            Some(outdated) => self.stop_replica(&outdated),
+            None => {}
+        }
+        let (counters, settings) =
+            (build::new_counters(declared, Some(&record)), build::stream_settings(&self.config(), declared));
+        let (id, attached) = (record.id, Arc::clone(&counters));
+        self.on_writer(move |writer| writer.attach(id, true, |_| attached))??;
+        let parts = ServedStreamConstructorArgs {
+            schema: Some(schema),
+            record: Some(record),
+            metadata: Some(summary),
+            counters,
+        };
+        self.add_to_table(None, |index| ServedStream {
+            is_replica: true,
+            ..build::served_stream(declared, settings, index, self.inboxes().len(), parts)
+        });
+        Ok(())
+    }
+
+    /// Ends all changes of replicas, and detaches them from the writer, so that recovery may change their streams.
+    ///
+    /// # Errors
+    /// Fails if the writer has stopped.
+    pub fn freeze_replicas(&self) -> Result<(), ServiceError> {
+        *self.replica_gate.lock() = true;
+        let ids: Vec<_> = self.table().entries().iter().filter_map(|stream| stream.journal_id).collect();
+        self.on_writer(move |writer| ids.into_iter().for_each(|id| writer.detach(id)))
+    }
+
+    /// Recovers all streams after the tables were taken over, loads `registry`, and starts the streams that it does not
+    /// declare. One that cannot be opened is marked as failed.
+    ///
+    /// # Errors
+    /// Fails if the journal or the registry cannot be read.
+    pub fn start_after_takeover(&self, registry: &StreamRegistry) -> Result<(), ServiceError> {
+        let (config, mut journal) = (self.config(), self.journal());
+        let mut records = journal.streams()?;
+        records.retain(|record| check_durable_name(&record.name).is_ok());
+        self.failed.unrecovered().extend(records.iter().map(|record| record.name.clone()));
+        // Starting a stream repeats a recovery that fails here, and reports the error.
+        map_in_parallel(&records, |record| current_record(self, record.clone()).is_ok());
+        reconcile_declarations(&config, &StartupFailures::default(), &mut journal)?;
+        registry.load(Box::new(journal))?;
+        if registry.is_managed() {
+            self.set_registry(registry);
+        }
+        let names = records.iter().map(|it| &it.name).chain(config.streams.iter().map(|it| &it.name));
+        let names = Vec::from_iter(names.filter(|name| !self.is_managed(name)).collect::<BTreeSet<_>>());
+        map_in_parallel(&names, |name| {
+            let _name_lock = self.lock_name(name);
+            self.start_declared(name).is_ok()
+        });
+        Ok(())
+    }
+
+    /// Stops the replicas that no stream has replaced.
+    pub fn stop_replicas(&self) {
+        let names: Vec<_> = self.table().served().filter(|it| it.is_replica).map(|it| it.name.clone()).collect();
+        for name in names {
+            let _name_lock = self.lock_name(&name);
+            self.replica(&name).into_iter().for_each(|replica| self.stop_replica(&replica));
+        }
+    }
+}
+
+/// Whether `replica` has the identity and schema of `record`, and has delivered all its rows.
+fn is_current(replica: &ServedStream, record: &JournalStreamMetadata) -> bool {
+    let any_object = Schema::any_object();
+    replica.stream_id.as_ref() == Some(&record.stream_id)
+        && replica.floor == record.floor
+        && replica.schema.as_ref().unwrap_or(&any_object).canonical() == record.schema_canonical
+        && load_end_offset(&replica.counters.end_offset) == Some(record.end_offset)
+}
+
+/// The settings with which the leader serves a stream, or `None` if the control API has stopped it or is changing it.
+fn replica_config(
+    config: &BrokerConfig,
+    declaration: Option<&StreamRegistryRecord>,
+    record: &JournalStreamMetadata,
+) -> Option<StreamConfig> {
+    let declared = match declaration {
+        Some(it) if it.desired == DesiredStreamState::Stopped || it.pending.is_some() => return None,
+        Some(it) => definition_config(&it.name, &it.definition),
+        None => match config.streams.iter().find(|it| it.name == record.name) {
+            Some(configured) => configured.clone(),
+            None => StreamConfig::undeclared(record.name.clone(), None),
+        },
+    };
+    Some(declared)
+}

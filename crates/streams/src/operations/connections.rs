@@ -1,0 +1,92 @@
+//! The `connections` and `disconnect` operations.
+
+#![expect(missing_docs, reason = "the fields are the members that docs/reference/http-api.md describes")]
+
+use std::cmp::Reverse;
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use streamcast_session::{ConnectionSummary, GlobalConnectionId};
+
+use super::error::not_found;
+use super::online::BrokerAdmin;
+use crate::manager::connections::ShardUnresponsive;
+use crate::{AdminError, AdminErrorKind};
+
+/// Maximum number of connections in one listing.
+const MAX_LISTED_CONNECTIONS: usize = 1_000;
+
+/// Result of `connections`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct ConnectionList {
+    /// The connections that lag the most, in descending order of lag.
+    pub connections: Vec<ListedConnection>,
+    /// Number of connections, including those that are not listed.
+    pub total: usize,
+}
+
+/// One connection in a listing, and the result of `disconnect`. [`ConnectionSummary`] documents the fields.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListedConnection {
+    pub id: String,
+    pub address: Option<SocketAddr>,
+    pub principal: Option<String>,
+    pub role: String,
+    pub stream: String,
+    pub filter: Option<String>,
+    pub offset: Option<i64>,
+    pub lag: Option<u64>,
+}
+
+impl From<ConnectionSummary> for ListedConnection {
+    fn from(summary: ConnectionSummary) -> Self {
+        let ConnectionSummary { id, address, principal, role, stream, filter, offset, lag } = summary;
+        Self { id, address, principal, role: role.name().to_owned(), stream, filter, offset, lag }
+    }
+}
+
+/// `disconnect` named a connection that is not open.
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
+#[error("no open connection has the id {0:?}")]
+#[diagnostic(code(connection_not_found), help("Run `connections` again. A client that reconnects gets a new id."))]
+struct ConnectionNotFound(String);
+
+impl From<ShardUnresponsive> for AdminError {
+    fn from(error: ShardUnresponsive) -> Self {
+        Self::new(AdminErrorKind::Unavailable, &error)
+    }
+}
+
+impl BrokerAdmin {
+    /// Lists the WebSocket connections and event streams of one or all streams.
+    pub(super) fn connections(&self, stream: Option<&str>) -> Result<ConnectionList, AdminError> {
+        if let Some(name) = stream.filter(|name| self.manager.find(name).is_none()) {
+            self.manager.record(name)?.ok_or_else(|| not_found(name))?;
+        }
+        let (mut found, websockets) = self.manager.websocket_connections(stream, MAX_LISTED_CONNECTIONS)?;
+        let (mut followers, event_streams) = self.batches.followers.list(stream, MAX_LISTED_CONNECTIONS);
+        found.append(&mut followers);
+        found.sort_by_key(|connection| Reverse(connection.lag));
+        let connections = found.into_iter().take(MAX_LISTED_CONNECTIONS).map(ListedConnection::from).collect();
+        Ok(ConnectionList { connections, total: websockets + event_streams })
+    }
+
+    /// Closes a connection. The audit line of the operation, which follows this one, names the operator.
+    pub(super) fn disconnect(&self, id: String) -> Result<ListedConnection, AdminError> {
+        let closed = match GlobalConnectionId::parse(&id) {
+            Some(id) => self.manager.close_websocket(id)?,
+            None => self.batches.followers.close(&id),
+        };
+        let closed = closed.ok_or_else(|| AdminError::new(AdminErrorKind::NotFound, &ConnectionNotFound(id)))?;
+        tracing::info!(
+            target: "audit",
+            id = closed.id,
+            stream = closed.stream,
+            role = closed.role.name(),
+            address = closed.address.map(tracing::field::display),
+            client = closed.principal,
+            "connection closed by an operator"
+        );
+        Ok(closed.into())
+    }
+}

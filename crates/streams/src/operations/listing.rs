@@ -1,0 +1,148 @@
+//! The read-only operations `streams` and `show`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
+
+use streamcast_config::{BrokerConfig, StreamConfig};
+use streamcast_journal::JournalAccess;
+use streamcast_lake::{LogStatusReport, MetadataStore};
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, json};
+
+use super::dispatch::{StreamOperations, declarations};
+use super::error::{lifecycle_error, not_found};
+use super::report::{DeclarationSource, LogDetails, LogFiles, StreamDetails, StreamState, StreamSummary};
+use crate::manager::stream_manager::StreamManager;
+use crate::{AdminError, DesiredStreamState, StreamRegistryRecord};
+
+/// Everything that mentions one stream name.
+#[derive(Default)]
+struct StreamSources<'a> {
+    record: Option<JournalStreamMetadata>,
+    configured: Option<&'a StreamConfig>,
+    declared: Option<StreamRegistryRecord>,
+}
+
+/// Summarises the streams in the journal, the configuration and the registry, sorted by name. With `only`, the list
+/// has exactly that stream.
+pub(super) fn list(
+    config: &BrokerConfig,
+    journal: &impl JournalAccess,
+    manager: Option<&StreamManager>,
+    only: Option<&str>,
+) -> Result<Vec<StreamSummary>, AdminError> {
+    let records = match only {
+        Some(name) => journal.record(name).map(Vec::from_iter),
+        None => journal.streams(),
+    };
+    let mut found: BTreeMap<String, StreamSources<'_>> = BTreeMap::new();
+    for record in records.map_err(lifecycle_error)? {
+        let name = record.name.clone();
+        found.entry(name).or_default().record = Some(record);
+    }
+    for configured in &config.streams {
+        found.entry(configured.name.clone()).or_default().configured = Some(configured);
+    }
+    for declared in declarations(journal)? {
+        let name = declared.name.clone();
+        found.entry(name).or_default().declared = Some(declared);
+    }
+    if let Some(name) = only {
+        found = BTreeMap::from([found.remove_entry(name).ok_or_else(|| not_found(name))?]);
+    }
+    Ok(found.into_iter().map(|(name, sources)| summarise(journal.root(), manager, name, sources)).collect())
+}
+
+fn summarise(root: &Path, manager: Option<&StreamManager>, name: String, sources: StreamSources<'_>) -> StreamSummary {
+    let StreamSources { record, configured, declared } = sources;
+    let served = manager.and_then(|manager| manager.find(&name));
+    let mut error = manager.and_then(|manager| manager.failure(&name));
+    let retired_us = match &served {
+        Some(served) => served.retired.map(|(at_us, _)| at_us),
+        None if record.is_none() || error.is_some() => None,
+        None => match MetadataStore::read_local(root, &name) {
+            Ok(current) => current.and_then(|current| current.metadata.retirement).map(|retirement| retirement.at),
+            Err(unreadable) => {
+                error = Some(unreadable.coded().to_string());
+                None
+            }
+        },
+    };
+    let is_stopped = match manager {
+        Some(_) => served.is_none(),
+        None => declared.as_ref().is_some_and(|declared| declared.desired == DesiredStreamState::Stopped),
+    };
+    let state = match () {
+        () if error.is_some() => StreamState::Failed,
+        () if is_stopped => StreamState::Stopped,
+        () if retired_us.is_some() => StreamState::Retired,
+        () if served.as_ref().is_some_and(|served| served.counters.is_fenced.load(Relaxed)) => StreamState::Fenced,
+        () if record.is_none() && configured.is_some_and(|configured| !configured.durable) => StreamState::LiveOnly,
+        () => StreamState::Active,
+    };
+    let declared_schema =
+        || configured.and_then(|it| it.schema.clone()).or(declared.as_ref().map(|it| it.definition.schema_value()));
+    let record = record.as_ref();
+    StreamSummary {
+        name,
+        stream_id: record.map(|record| record.stream_id.clone()),
+        state,
+        error,
+        declared_in: configured
+            .map(|_| DeclarationSource::Configuration)
+            .or(declared.as_ref().map(|_| DeclarationSource::ControlApi)),
+        first_offset: record.map(|record| record.first_offset),
+        end_offset: record.map(|record| record.end_offset),
+        exactly_once: record.is_some_and(|record| record.exactly_once),
+        sort_by: record.map(|record| record.sort_by.clone()).unwrap_or_default(),
+        created_us: record.map(|record| record.created_us),
+        retired_us,
+        schema: record.map_or_else(declared_schema, |record| json::deserialize(&record.schema_canonical).ok()),
+    }
+}
+
+impl<J: JournalAccess> StreamOperations<'_, J> {
+    /// Reports one stream. The storage details are empty if it has no log or cannot be opened.
+    pub(super) fn show(&self, name: &str) -> Result<StreamDetails, AdminError> {
+        let mut listed = list(self.config, self.root.journal(), self.manager(), Some(name))?;
+        let summary = listed.pop().ok_or_else(|| not_found(name))?;
+        let served = self.manager().and_then(|manager| manager.find(name)).filter(|served| served.durable());
+        let validator = self.record(name)?.map(|record| self.root.journal().validator_source(record.id));
+        let mut details = StreamDetails {
+            summary,
+            validator: validator.transpose().map_err(lifecycle_error)?.flatten(),
+            key: Vec::new(),
+            retention_us: None,
+            retention_bytes: None,
+            pending_floor: None,
+            unsealed_rows: 0,
+            unpublished_rows: 0,
+            max_append_rows: served.as_ref().map(|served| (served.settings.max_backlog_frames / 2).max(1)),
+            max_row_bytes: served.map(|served| served.settings.max_row_bytes),
+            logs: Vec::new(),
+        };
+        if details.summary.stream_id.is_none() || details.summary.error.is_some() && self.broker.is_some() {
+            return Ok(details);
+        }
+        let report = self.root.report(name).map_err(lifecycle_error)?;
+        (details.retention_us, details.retention_bytes) = (report.retention.max_age_us, report.retention.max_bytes);
+        (details.unsealed_rows, details.unpublished_rows) = (report.unsealed_rows, report.unpublished_rows);
+        (details.key, details.pending_floor) = (report.key, report.pending_floor);
+        details.logs = report.logs.into_iter().map(log_details).collect();
+        Ok(details)
+    }
+}
+
+fn log_details(
+    LogStatusReport { name, table, start_offset, end_offset, columns, sort_by, files }: LogStatusReport,
+) -> LogDetails {
+    let files = files.map(|totals| LogFiles {
+        files: totals.files,
+        rows: totals.rows,
+        bytes: totals.bytes,
+        local_files: totals.local_files,
+        sealed_end: totals.sealed_end,
+        published_end: totals.published_end,
+    });
+    LogDetails { name, table, start_offset, end_offset, columns, sort_by, files }
+}

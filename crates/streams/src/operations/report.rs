@@ -1,0 +1,231 @@
+//! The results of admin operations, as the admin API returns them and `--json` prints them.
+//!
+//! Every `end_offset` is exclusive, and times are microseconds since the Unix epoch.
+
+#![expect(missing_docs, reason = "the fields are the members that docs/reference/http-api.md describes")]
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// Result of `streams`, sorted by name.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StreamList {
+    pub streams: Vec<StreamSummary>,
+}
+
+/// The service that a stream gets from a running broker, or would get from one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StreamState {
+    /// Accepts publishers and subscribers.
+    Active,
+    /// Accepts only subscribers.
+    Retired,
+    /// Refuses publishers, because this data root does not own the stream or cannot confirm that it does.
+    Fenced,
+    /// Stopped through the control API, or for the duration of an admin operation.
+    Stopped,
+    /// Out of service because of an error.
+    Failed,
+    /// Accepts publishers and subscribers, but stores no rows.
+    LiveOnly,
+}
+
+impl fmt::Display for StreamState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Active => "writable",
+            Self::Retired => "retired",
+            Self::Fenced => "fenced",
+            Self::Stopped => "stopped",
+            Self::Failed => "failed",
+            Self::LiveOnly => "live-only",
+        })
+    }
+}
+
+/// The source of a stream's settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DeclarationSource {
+    Configuration,
+    ControlApi,
+}
+
+/// One stream in a listing. The id, offsets and creation time are absent if the journal does not have the stream.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StreamSummary {
+    pub name: String,
+    pub stream_id: Option<String>,
+    pub state: StreamState,
+    /// The cause of the state `failed`.
+    pub error: Option<String>,
+    /// `None` for a stream with default settings.
+    pub declared_in: Option<DeclarationSource>,
+    pub first_offset: Option<i64>,
+    pub end_offset: Option<i64>,
+    pub exactly_once: bool,
+    pub sort_by: Vec<String>,
+    pub created_us: Option<i64>,
+    pub retired_us: Option<i64>,
+    pub schema: Option<Value>,
+}
+
+/// Result of `show`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StreamDetails {
+    #[serde(flatten)]
+    pub summary: StreamSummary,
+    /// The CEL expression that every row must satisfy.
+    pub validator: Option<String>,
+    /// Key columns; empty if the stream has no key.
+    #[serde(default)]
+    pub key: Vec<String>,
+    pub retention_us: Option<i64>,
+    pub retention_bytes: Option<u64>,
+    /// Rows below this offset have expired and await deletion.
+    pub pending_floor: Option<i64>,
+    pub unsealed_rows: u64,
+    pub unpublished_rows: u64,
+    /// The most rows that one `append` should carry so that they fit the subscribers' backlog. `None` if the stream is
+    /// not being served.
+    pub max_append_rows: Option<u32>,
+    /// The limit on the size of a row's frame. `None` if the stream is not being served.
+    pub max_row_bytes: Option<u32>,
+    /// The stream's logs, oldest first.
+    pub logs: Vec<LogDetails>,
+}
+
+/// One log in [`StreamDetails`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LogDetails {
+    pub name: String,
+    /// URI of the log's Iceberg table.
+    pub table: String,
+    pub start_offset: i64,
+    /// `None` while the log accepts rows.
+    pub end_offset: Option<i64>,
+    pub columns: Vec<String>,
+    pub sort_by: Vec<String>,
+    /// `None` if the data root's catalog does not have the log.
+    pub files: Option<LogFiles>,
+}
+
+/// Totals over a log's Parquet files.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LogFiles {
+    pub files: usize,
+    pub rows: u64,
+    pub bytes: u64,
+    pub local_files: usize,
+    pub sealed_end: i64,
+    pub published_end: i64,
+}
+
+/// Result of `create`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CreatedStream {
+    pub name: String,
+    pub stream_id: String,
+    pub end_offset: i64,
+    /// False if an identical stream existed.
+    pub created: bool,
+    /// Parts of the schema that are not enforced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+/// Result of `migrate` and `revive`: the log that now accepts rows.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LiveLogChange {
+    pub name: String,
+    /// False if the stream already had the requested schema and sort order.
+    pub changed: bool,
+    pub log: String,
+    pub start_offset: i64,
+    /// URI of the log's Iceberg table.
+    pub table: String,
+    pub warnings: Vec<String>,
+}
+
+/// Result of `retain`: the limits in effect.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RetainedStream {
+    pub name: String,
+    pub retention_us: Option<i64>,
+    pub retention_bytes: Option<u64>,
+    /// Rows below this offset have expired and await deletion.
+    pub pending_floor: Option<i64>,
+    /// With `dry_run`, the effect that a retention pass would have now, if any.
+    pub preview: Option<RetentionPreview>,
+}
+
+/// The effect of one retention pass.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RetentionPreview {
+    /// The pass affects the rows below this offset.
+    pub floor: i64,
+    /// Whether it deletes files that expired earlier. Otherwise it marks rows as expired.
+    pub deletes_files: bool,
+    /// The logs that it affects as a whole.
+    pub logs: Vec<String>,
+}
+
+/// Result of `flush`: the contents of the live log's table.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FlushedStream {
+    pub name: String,
+    pub rows: u64,
+    pub end_offset: i64,
+    pub table: String,
+}
+
+/// Result of `append` and `ingest`. Other publishers' rows may lie between the offsets of an `ingest`.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct AppendedRows {
+    pub rows: u64,
+    pub first_offset: i64,
+    pub end_offset: i64,
+}
+
+/// Result of `retire`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RetiredStream {
+    pub name: String,
+    pub end_offset: i64,
+}
+
+/// Result of `restore`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RestoredStream {
+    pub name: String,
+    /// Name of the live log.
+    pub log: String,
+    /// Number of rows in the live log's table.
+    pub rows: u64,
+    /// End of the rows in that table.
+    pub published_end: i64,
+    /// Offset that the next row will get.
+    pub next_offset: i64,
+    /// Statements about what was and was not restored.
+    pub notes: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+/// Result of `delete`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DeletedStreamReport {
+    pub name: String,
+    /// `None` if only a control API declaration existed.
+    pub stream_id: Option<String>,
+    pub warnings: Vec<String>,
+}
+
+/// Result of `restore_backup`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct RestoredBackup {
+    pub streams: Vec<streamcast_lake::RestoredBackupStream>,
+    pub warnings: Vec<String>,
+}
