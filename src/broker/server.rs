@@ -33,8 +33,8 @@ use streamcast_seek::SeekService;
 use streamcast_session::{ReloadableTlsConfig, SessionDependencies, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ListenError, ShardCommand, ShardHandle, ShardInbox, shard_inbox};
 use streamcast_streams::{
-    BrokerAdmin, BrokerStreamManager, CommitWaiters, HttpBatchApiBackend, StartupStreams, StreamManager,
-    StreamRegistry, new_registry, recover_registry,
+    CommitWaiters, HttpBatchApiBackend, StartupStreams, StreamManager, StreamManagerParts, StreamRegistry,
+    new_registry, recover_registry,
 };
 use streamcast_sys::{
     BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment, enable_throttle, lower_thread_priority,
@@ -150,41 +150,33 @@ impl RunningBroker {
             lake.start(writer.sender(), Arc::clone(&telemetry));
         }
 
-        let streams = Arc::new(StreamManager::new(
-            config.clone(),
-            Arc::clone(&table),
-            writer.sender(),
-            senders.clone(),
-            Arc::clone(&telemetry),
-            readers.handle(),
-            Arc::clone(&lake),
-        ));
-        streams.set_waiters(&waiters);
+        let parts = StreamManagerParts {
+            table: Arc::clone(&table),
+            jobs: writer.sender(),
+            inboxes: senders.clone(),
+            telemetry: Arc::clone(&telemetry),
+            readers: readers.handle(),
+            lake: Arc::clone(&lake),
+            registry: registry.clone(),
+            waiters: waiters.clone(),
+            replication: replication.as_ref().map(|node| node.state() as _),
+        };
+        let streams = Arc::new(StreamManager::new(config.clone(), parts));
         let router = replication.as_ref().map(|node| {
-            let state = node.state();
-            streams.replication.get_or_init(|| state.clone());
-            let own = NodeRouter::new(state, Arc::clone(&table), readers.handle(), writer.sender());
+            let own = NodeRouter::new(node.state(), Arc::clone(&table), readers.handle(), writer.sender());
             placement::route_between_groups(config, Arc::new(own))
         });
         failures.report(&streams, &managed);
-        let batches = Arc::new(HttpBatchApiBackend::new(
-            Arc::clone(&streams) as Arc<dyn BrokerStreamManager>,
-            writer.sender(),
-            (readers.handle(), seek.handle()),
-            waiters.clone(),
-            Arc::clone(&telemetry),
-            recorded,
-            config.memory.max_http_bytes() as usize,
-        ));
+        let budget_bytes = config.memory.max_http_bytes() as usize;
+        let service = Arc::new(HttpBatchApiBackend::new(Arc::clone(&streams), seek.handle(), recorded, budget_bytes));
         let url = client_url(sockets.addresses[0], certificates.is_some())
             + host.http.path_prefix.as_deref().unwrap_or_default();
-        let admin = Arc::new(BrokerAdmin { manager: Arc::clone(&streams), batches });
         let node = Arc::new(BrokerNodeAdmin {
             url,
             replication: replication.as_ref().map(ReplicationNode::state),
             upgrades: host.upgrades.clone(),
         });
-        let services = Arc::new(BrokerServices::new(admin, node, broker_sql_service(&streams, &plan)));
+        let services = Arc::new(BrokerServices::new(service, node, broker_sql_service(&streams, &plan)));
         security::load_group_secret(config, &authenticator)?;
         let security = (&authenticator, &certificates, ktls);
         let http =
@@ -312,7 +304,7 @@ impl RunningBroker {
     /// Starts the streams declared through the control API, and the threads that start and stop streams from now on.
     fn start_stream_control(&self) -> Result<(), BrokerError> {
         let (plan, panic_guard) = (self.plan.clone(), self.telemetry.panic_monitor.guard("the registry"));
-        recover_registry(&self.registry, &self.streams, move || {
+        recover_registry(&self.streams, move || {
             enter_background(&plan, BackgroundNiceLevel::Lowest);
             panic_guard
         })?;

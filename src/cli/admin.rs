@@ -164,7 +164,8 @@ impl AdminTarget {
                 ) {
                     ensure_data_root_exists(&config.root)?;
                 }
-                let result = execute_offline(config, request, AdminCall { is_visible: &|_| true, progress });
+                let result = execute_offline(config, request, AdminCall { is_visible: &|_| true, progress })
+                    .map_err(AdminError::from);
                 result.map_err(AdminCallError::Operation).and_then(decode)
             }
         };

@@ -87,7 +87,7 @@ pub use stream::key::{InvalidStreamKey, resolve_stream_key};
 pub use stream::marks::{DedupDecision, PublisherMarkCache, PublisherSequenceMark};
 pub use stream::name::{
     CONSOLE_STREAM, DATA_ROOT_FILES, MAX_STREAM_NAME_BYTES, StreamNameError, TRASH_DIRECTORY, check_durable_name,
-    is_internal_stream,
+    check_new_durable_name, is_internal_stream,
 };
 pub use stream::offsets::{AssignedOffset, CommitProof, DurableOffset, FIRST_OFFSET, OffsetAllocator};
 pub use stream::record::{DurableStreamSpec, JournalStreamMetadata};

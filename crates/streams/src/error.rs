@@ -2,13 +2,16 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use streamcast_config::{ConfigKey, ConfigValueError};
 use streamcast_journal::JournalError;
 use streamcast_lake::{LifecycleError, MaintenanceError, MetadataError};
 use streamcast_proto::SchemaError;
-use streamcast_table::ParquetCodecError;
+use streamcast_table::{ParquetCodecError, TableError};
 
+use crate::entries::error::BatchApiError;
+use crate::operations::error::RejectedOperation;
 use crate::registry::error::StreamRegistryError;
 
 /// A stream cannot be opened, changed or deleted.
@@ -198,6 +201,21 @@ pub enum ServiceError {
         /// URL of the group.
         url: String,
     },
+    /// A shard did not answer a query about its connections within this time.
+    #[error("a shard did not answer within {} s", .0.as_secs())]
+    #[diagnostic(
+        code(shard_unresponsive),
+        help("The shard is overloaded or the broker is stopping. Retry the command.")
+    )]
+    ShardUnresponsive(Duration),
+    /// The request was rejected before anything changed.
+    #[error(transparent)]
+    #[diagnostic(transparent)]
+    Rejected(#[from] RejectedOperation),
+    /// The operation's rows or validator were refused, or could not be stored.
+    #[error(transparent)]
+    #[diagnostic(transparent)]
+    Entries(#[from] BatchApiError),
     /// Error: the operating system refused to spawn a thread.
     #[error("cannot spawn a thread: {0}")]
     #[diagnostic(code(thread_limit), help("Raise the process limit (`ulimit -u`, TasksMax=, docker --pids-limit)."))]
@@ -205,6 +223,27 @@ pub enum ServiceError {
 }
 
 impl ServiceError {
+    /// Whether the stream does not exist, or another one has taken its name.
+    #[must_use]
+    pub fn is_not_found(&self) -> bool {
+        matches!(
+            self,
+            Self::Lifecycle(LifecycleError::StreamNotFound { .. }) | Self::Rejected(RejectedOperation::Replaced(_))
+        )
+    }
+
+    /// Whether another data root owns the stream's tables.
+    #[must_use]
+    pub fn is_taken_over(&self) -> bool {
+        matches!(self, Self::Lifecycle(LifecycleError::Table(TableError::OwnerMismatch { .. })))
+    }
+
+    /// Whether other files are where a new stream's directory would be.
+    #[must_use]
+    pub fn is_path_occupied(&self) -> bool {
+        matches!(self, Self::Lake(MetadataError::PathOccupied { .. }))
+    }
+
     /// Whether opening a stream failed because the disk is full.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
@@ -218,7 +257,8 @@ impl ServiceError {
 
     /// Whether a stream cannot be opened because its files are corrupt, missing or inaccessible. Such a fault can be
     /// repaired while the broker runs, and says nothing about the configuration or the rest of the data root.
-    pub(crate) fn is_storage_fault(&self) -> bool {
+    #[must_use]
+    pub fn is_storage_fault(&self) -> bool {
         let metadata = match self {
             _ if self.is_disk_full() => return true,
             Self::DirectoryUnresponsive { .. }

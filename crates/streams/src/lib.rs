@@ -10,7 +10,6 @@ mod registry;
 
 pub use entries::blocking::try_spawn_blocking;
 pub use entries::body::parse_json_object;
-pub use entries::directory::{BrokerStreamManager, NewStreamValidator};
 pub use entries::error::{BatchApiError, ErrorKind};
 pub use entries::followers::{FollowerConnection, FollowerRegistration, FollowerRegistry};
 pub use entries::limits::{
@@ -18,7 +17,7 @@ pub use entries::limits::{
 };
 pub use entries::log_tables::LogTableMetadata;
 pub use entries::memory_budget::{GrowableMemoryReservation, MemoryBudget, MemoryReservation, memory_exhausted};
-pub use entries::name::uuid_from_id;
+pub use entries::name::{id_from_uuid, is_valid_stream_name, uuid_from_id};
 pub use entries::quotas::{InsertRateLimits, RETRY_AFTER_DETAIL, WaitingReaderPermit, wait_for_share};
 pub use entries::read::arrow_stream::ArrowResponseEncoder;
 pub use entries::read::coalesce::CachedReadPage;
@@ -26,63 +25,59 @@ pub use entries::read::follow::StreamingRead;
 pub use entries::read::page::{PageOfRows, ROW_OVERHEAD_BYTES, ReadRequest};
 pub use entries::read::projection::ReadProjection;
 pub use entries::read::range::ReadBound;
-pub use entries::service::{BatchApiStreamHandle, HttpBatchApiBackend, VersionedRowValidator};
+pub use entries::service::{BatchApiStreamHandle, HttpBatchApiBackend, OperationPool, VersionedRowValidator};
 pub use entries::time::rfc3339_millis;
 pub use entries::token::CursorCodec;
 pub use entries::waiters::{CommitEvent, CommitWaiters, HTTP_SHARD_ID};
 pub use entries::write::erase::erasure_view;
 pub use entries::write::insert::{CommittedBatch, InsertBodyFormat};
 pub use entries::write::ndjson::check_ndjson_rows;
-pub use entries::write::retention::{RetentionLimitsChange, RetentionStatus};
+pub use entries::write::retention::RetentionStatus;
 pub use error::ServiceError;
 pub use manager::build::{
     ServedStreamConstructorArgs, StartupStreams, build_initial_streams, check_name, compile_schema, follower_streams,
     served_stream, stream_settings,
 };
 pub use manager::cleanup::{vacate_all_names, warn_of_orphaned_streams};
+pub use manager::declared_streams::{
+    declared_names, new_registry, reconcile_declarations, recover_registry, warn_of_unused_guards,
+};
 pub use manager::lake_setup::{
     StreamMetadataSummary, accept_loss, lake_settings, migrate_declared, open_data_root, store_config,
 };
 pub use manager::name_locks::StreamNameLockGuard;
 pub use manager::placement::check_not_replicated;
 pub use manager::probe::{OPEN_PROBE_TIMEOUT, check_responsive};
-pub use manager::registry_runtime::{
-    declared_names, new_registry, reconcile_declarations, recover_registry, warn_of_unused_guards,
-};
 pub use manager::replica::ReplicaRefresh;
 pub use manager::startup::StartupFailures;
-pub use manager::stream_manager::{ReplicationProgress, StreamManager};
+pub use manager::stream_manager::{NewStreamValidator, ReplicationProgress, StreamManager, StreamManagerParts};
 pub use manager::throttle::AdminOperationPermit;
 pub use operations::admin_error::{AdminError, AdminErrorKind, InvalidAdminRequest};
-pub use operations::backup::backup_error;
 pub use operations::connections::{ConnectionList, ListedConnection};
-pub use operations::create::check_request;
-pub use operations::error::lifecycle_error;
+pub use operations::create::{IfExists, check_request};
+pub use operations::delete::IfDeclared;
+pub use operations::error::{RejectedOperation, lifecycle_error};
 pub use operations::offline::execute_offline;
-pub use operations::online::BrokerAdmin;
 pub use operations::publishers::{ListedPublisher, PublisherList};
 pub use operations::report::{
-    AppendedRows, CreatedStream, DeclarationSource, DeletedStreamReport, FlushedStream, LiveLogChange, LogDetails,
-    LogFiles, RestoredBackup, RestoredStream, RetainedStream, RetentionPreview, RetiredStream, StreamDetails,
-    StreamList, StreamState, StreamSummary,
+    AlteredStream, AppendedRows, CreatedStream, DeclarationSource, DeletedStreamReport, FlushedStream, LiveLogChange,
+    LogDetails, LogFiles, MigratedStream, RestoredBackup, RestoredStream, RetainedStream, RetentionPreview,
+    RetiredStream, StreamDetails, StreamList, StreamState, StreamSummary,
 };
 pub use operations::request::{
-    AdminRequest, CreateStreamArgs, GrantScope, RestoreBackupArgs, RestoreStreamArgs, RetentionArgs, required_action,
+    AdminRequest, AlterArgs, CreateStreamArgs, GrantScope, MigrateArgs, RestoreBackupArgs, RestoreStreamArgs,
+    RetentionArgs, required_action,
 };
-pub use operations::service::AdminCall;
+pub use operations::service::{AdminCall, StreamRef};
 pub use registry::api_error::ControlApiError;
 pub use registry::cursor::StreamListCursor;
 pub use registry::definition::{
     StreamCreationPolicy, StreamDeclarationConstraints, StreamDefinition, StreamDefinitionLimits,
 };
 pub use registry::error::StreamRegistryError;
-pub use registry::external::ExternalChangeGuard;
 pub use registry::handle::{IdempotentStreamChangeRequest, StreamRegistry};
 pub use registry::profile::{FullHistoryRequirement, StorageProfile};
 pub use registry::record::{DesiredStreamState, StreamChangeKind, StreamRegistryRecord};
-pub use registry::runtime::{
-    OpenStreamParams, StartedStreamIdentity, StreamLifecycleController, StreamReadWriteAccess, StreamStateChangeError,
-};
 pub use registry::settings::StreamRegistrySettings;
 pub use registry::store::{
     StoredIdempotentResponse, check_registry, read_declaration, read_declarations, sync_declaration,

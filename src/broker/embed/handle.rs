@@ -13,8 +13,7 @@ use streamcast_proto::{is_internal_stream, json};
 use streamcast_session::{ServedStream, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_streams::{
-    AdminCall, AdminRequest, BrokerAdmin, CommitWaiters, CreateStreamArgs, RestoreStreamArgs, ServiceError,
-    check_request,
+    CommitWaiters, CreateStreamArgs, HttpBatchApiBackend, RestoreStreamArgs, ServiceError, check_request,
 };
 use streamcast_sys::BrokerTelemetry;
 use tokio::runtime::Handle;
@@ -33,7 +32,7 @@ pub(super) const PAUSE_POLL: Duration = Duration::from_millis(10);
 /// The services that keep the data root open. Only the broker's own threads hold them, so that a handle neither keeps
 /// files open after a shutdown nor drops a Tokio runtime in the caller's async code.
 pub(crate) struct BrokerServices {
-    pub admin: Arc<BrokerAdmin>,
+    pub streams: Arc<HttpBatchApiBackend>,
     pub node: Arc<dyn NodeAdmin>,
     pub sql: Option<Arc<dyn SqlService>>,
     /// Serializes changes of the declared streams.
@@ -41,18 +40,12 @@ pub(crate) struct BrokerServices {
 }
 
 impl BrokerServices {
-    pub(crate) fn new(admin: Arc<BrokerAdmin>, node: Arc<dyn NodeAdmin>, sql: Option<Arc<dyn SqlService>>) -> Self {
-        Self { admin, node, sql, declaring: Mutex::default() }
-    }
-
-    /// Runs an admin operation. Blocks.
-    pub(super) fn execute<T: DeserializeOwned>(
-        &self,
-        request: AdminRequest,
-        declared: Option<&StreamConfig>,
-    ) -> Result<T, StreamError> {
-        let call = AdminCall { is_visible: &|_| true, progress: &|_| {} };
-        Ok(serde_json::from_value(self.admin.execute_declared(request, call, declared)?)?)
+    pub(crate) fn new(
+        streams: Arc<HttpBatchApiBackend>,
+        node: Arc<dyn NodeAdmin>,
+        sql: Option<Arc<dyn SqlService>>,
+    ) -> Self {
+        Self { streams, node, sql, declaring: Mutex::default() }
     }
 }
 
@@ -236,7 +229,7 @@ impl BrokerHandle {
         let name = declared.name.clone();
         let declare = move |services: &BrokerServices| {
             let _declaring = services.declaring.lock().unwrap_or_else(PoisonError::into_inner);
-            let (manager, name) = (&services.admin.manager, declared.name.clone());
+            let (manager, name) = (&services.streams.manager, declared.name.clone());
             if is_internal_stream(&name) {
                 return Err(ServiceError::ReservedName { name }.into());
             }
@@ -246,7 +239,7 @@ impl BrokerHandle {
                     return Err(StreamError::AlreadyExists(name));
                 }
                 OpenMode::OpenOrRestore(args) if !is_stored => {
-                    services.execute::<serde::de::IgnoredAny>(AdminRequest::Restore(args), Some(&declared))?;
+                    services.streams.restore(&args, Some(&declared))?;
                 }
                 _ if declared.durable && !is_stored => {
                     let (schema, sort_by) = (declared.schema.clone(), declared.sort_by.clone());

@@ -1,14 +1,13 @@
 //! Admin operations on a stream handle.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use serde::de::{DeserializeOwned, IgnoredAny};
 use streamcast_lake::LifecycleError;
-use streamcast_proto::Schema;
+use streamcast_proto::{RetentionUpdate, Schema};
 use streamcast_streams::{
-    AdminRequest, AppendedRows, FlushedStream, LiveLogChange, RetentionArgs, RetiredStream, StreamDetails,
-    check_ndjson_rows, lifecycle_error,
+    AlterArgs, HttpBatchApiBackend, MigrateArgs, ServiceError, StreamRef, check_ndjson_rows, lifecycle_error,
 };
 use streamcast_table::{BulkLoadFileReader, IngestOptions, InputFile, TableLayout};
 
@@ -34,10 +33,24 @@ impl StreamHandle {
     /// Changes the schema, and the sort order unless `sort_by` is `None`. Returns whether anything changed.
     ///
     /// # Errors
-    /// [`StreamError::Operation`] if the schema is invalid or changes the type of a column.
+    /// [`StreamError::Operation`] if the schema is invalid, changes the type of a column, or lacks one that the key or
+    /// the validator uses. It also fails if it drops a recently added column and changes something else.
     pub async fn migrate(&self, schema: serde_json::Value, sort_by: Option<Vec<String>>) -> Result<bool, StreamError> {
-        let change: LiveLogChange = self.execute(|stream| AdminRequest::Migrate { stream, schema, sort_by }).await?;
-        Ok(change.changed)
+        let migrate = move |service: &Arc<HttpBatchApiBackend>, stream: StreamRef<'_>| {
+            let args = MigrateArgs { stream: stream.name.to_owned(), schema, sort_by, ..MigrateArgs::default() };
+            service.migrate(&args, stream.stream_id)
+        };
+        Ok(self.run(migrate).await?.log.changed)
+    }
+
+    /// Replaces the validator, a CEL expression that every new row must satisfy. `None` removes it.
+    ///
+    /// # Errors
+    /// [`StreamError::Operation`] if the expression is invalid or uses a column that the schema lacks.
+    pub async fn set_validator(&self, expression: Option<&str>) -> Result<(), StreamError> {
+        let args =
+            AlterArgs { stream: self.name().to_owned(), key: None, validator: Some(expression.map(str::to_owned)) };
+        self.run(move |service, stream| service.alter(&args, stream.stream_id)).await.map(drop)
     }
 
     /// Replaces both retention limits.
@@ -46,8 +59,8 @@ impl StreamHandle {
     /// [`StreamError::Operation`] if a limit is zero or the stream has a history guard.
     pub async fn retain(&self, limits: RetentionLimits) -> Result<(), StreamError> {
         let max_age_us = Some(limits.max_age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX)));
-        let args = |stream| RetentionArgs { stream, max_age_us, max_bytes: Some(limits.max_bytes), dry_run: false };
-        self.execute::<IgnoredAny>(|stream| AdminRequest::Retain(args(stream))).await.map(drop)
+        let update = RetentionUpdate { max_age_us, max_bytes: Some(limits.max_bytes) };
+        self.run(move |service, stream| service.retain(stream, update, false)).await.map(drop)
     }
 
     /// Publishes all rows to the stream's table, and returns the table's end offset.
@@ -55,7 +68,7 @@ impl StreamHandle {
     /// # Errors
     /// [`StreamError::Operation`] if the table cannot be written.
     pub async fn flush(&self) -> Result<u64, StreamError> {
-        let flushed: FlushedStream = self.execute(|stream| AdminRequest::Flush { stream, evict: false }).await?;
+        let flushed = self.run(|service, stream| service.flush(stream, false)).await?;
         Ok(flushed.end_offset as u64)
     }
 
@@ -64,7 +77,7 @@ impl StreamHandle {
     /// # Errors
     /// [`StreamError::Operation`] if the table cannot be written or the stream has a history guard.
     pub async fn retire(&self) -> Result<u64, StreamError> {
-        let retired: RetiredStream = self.execute(|stream| AdminRequest::Retire { stream }).await?;
+        let retired = self.run(|service, stream| service.retire(stream)).await?;
         Ok(retired.end_offset as u64)
     }
 
@@ -73,7 +86,7 @@ impl StreamHandle {
     /// # Errors
     /// [`StreamError::Operation`] if the stream is not retired.
     pub async fn revive(&self) -> Result<(), StreamError> {
-        self.execute::<IgnoredAny>(|stream| AdminRequest::Revive { stream }).await.map(drop)
+        self.run(|service, stream| service.revive(stream)).await.map(drop)
     }
 
     /// Loads a CSV, NDJSON, Parquet or Arrow file, and returns its number of rows. The whole file is checked first.
@@ -95,13 +108,16 @@ impl StreamHandle {
         self.opened.stream_id.clone().ok_or_else(|| StreamError::NotDurable(self.name().to_owned()))
     }
 
-    async fn execute<T: DeserializeOwned + Send + 'static>(
+    async fn run<T: Send + 'static>(
         &self,
-        request: impl FnOnce(String) -> AdminRequest,
+        operation: impl FnOnce(&Arc<HttpBatchApiBackend>, StreamRef<'_>) -> Result<T, ServiceError> + Send + 'static,
     ) -> Result<T, StreamError> {
-        self.durable_id()?;
-        let request = request(self.served().await?.name.clone());
-        self.link.run_blocking(move |services| services.execute(request, None)).await
+        let stream_id = self.durable_id()?;
+        let name = self.served().await?.name.clone();
+        let run = move |services: &BrokerServices| {
+            Ok(operation(&services.streams, StreamRef { name: &name, stream_id: Some(&stream_id) })?)
+        };
+        self.link.run_blocking(run).await
     }
 }
 
@@ -112,7 +128,7 @@ fn ingest(
     path: &Path,
     options: &IngestOptions,
 ) -> Result<u64, StreamError> {
-    let details: StreamDetails = services.execute(AdminRequest::Show { stream: name.to_owned() }, None)?;
+    let details = services.streams.show(StreamRef { name, stream_id: Some(stream_id) })?;
     let options = &IngestOptions { max_row_bytes: details.max_row_bytes, ..options.clone() };
     let input = InputFile::open(path).map_err(lifecycle_error)?;
     let layout = TableLayout::new(schema).map_err(lifecycle_error)?;
@@ -145,9 +161,8 @@ fn ingest(
     })?;
     let mut rows = 0;
     let loaded = for_each_chunk(&mut |chunk| {
-        let (stream, stream_id) = (name.to_owned(), stream_id.to_owned());
-        let request = AdminRequest::Append { stream, stream_id, rows: String::from_utf8_lossy(&chunk).into_owned() };
-        services.execute(request, None).map(|appended: AppendedRows| rows += appended.rows)
+        rows += services.streams.append(name, stream_id, String::from_utf8_lossy(&chunk).into_owned())?.rows;
+        Ok(())
     });
     match loaded {
         Err(error) if rows > 0 => Err(StreamError::PartialIngest { rows, source: Box::new(error) }),

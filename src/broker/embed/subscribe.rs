@@ -132,7 +132,7 @@ impl StreamHandle {
         let (name, id) = (served.name.clone(), served.stream_id.clone().unwrap_or_default());
         let read = move |services: Arc<BrokerServices>| async move {
             let mut page = Page::new();
-            let next = services.admin.batches.read_rows((&name, &id), from, deadline, |row| {
+            let next = services.streams.read_rows((&name, &id), from, deadline, |row| {
                 page.push(Received { offset: Some(row.offset as u64), ts_us: row.ts_us, row: row.json.into() });
             });
             Ok(next.await.map(|next| (page, next)))

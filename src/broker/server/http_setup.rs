@@ -91,9 +91,9 @@ pub(super) fn start_http(
         stats_path: config.stats.path().map(str::to_owned),
         registry: registry.clone(),
         has_control_listener: config.control_listen.is_some(),
-        batches: services.map(|services| Arc::clone(&services.admin.batches)),
+        batches: services.map(|services| Arc::clone(&services.streams)),
         sql: services.and_then(|services| services.sql.clone()),
-        admin: services.map(|services| (Arc::clone(&services.admin), Arc::clone(&services.node))),
+        admin: services.map(|services| Arc::clone(&services.node)),
         // The console is not served by a program that has its own routes or a path prefix.
         console: host.path_prefix.is_none() && host.routes.is_none(),
         host: host.clone(),

@@ -26,12 +26,12 @@ impl RunningBroker {
         self.lake.take_over_group(&journal, TAKEOVER_TIMEOUT)?;
         failpoint("replication: follower took over the tables");
         self.lake.start(self.writer.sender(), Arc::clone(&self.telemetry));
-        self.streams.start_after_takeover(&self.registry)?;
+        self.streams.start_after_takeover()?;
         self.start_stream_control()?;
         self.streams.stop_replicas();
         let recorded = journal.recorded()?;
         let on_http_runtime = self.http.runtime().enter();
-        self.services.admin.batches.resume_from(recorded);
+        self.services.streams.resume_from(recorded);
         drop(on_http_runtime);
         self.replication.iter_mut().try_for_each(|node| node.attach(&self.streams))?;
         tracing::info!(elapsed_ms = started.elapsed().as_millis(), "took over as the leader");

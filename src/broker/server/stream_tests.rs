@@ -12,17 +12,16 @@ use streamcast_faults::FaultyCall;
 use streamcast_journal::{AdminJob, Command, DeletedStream, JournalAccess as _, JournalError, WriterJob};
 use streamcast_lake::MetadataError;
 use streamcast_session::ServedStream;
-use streamcast_streams::{BatchApiError, BrokerStreamManager, ErrorKind, ServiceError, StreamManager};
+use streamcast_streams::{
+    AdminError, AdminErrorKind, CreateStreamArgs, HttpBatchApiBackend, IfDeclared, IfExists, ServiceError,
+    StreamManager, StreamRef,
+};
 
 use crate::broker::error::BrokerError;
 use crate::broker::server::RunningBroker;
 use crate::config::{self, BrokerConfig, StreamConfig};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-fn delete(streams: &dyn BrokerStreamManager, served: &ServedStream) -> Result<DeletedStream, BatchApiError> {
-    streams.delete(served, Box::new(|_| {}))
-}
 
 fn start(streams: &StreamManager, declared: &StreamConfig) -> Result<Arc<ServedStream>, ServiceError> {
     let _name_lock = streams.lock_name(&declared.name);
@@ -62,6 +61,37 @@ impl TestBroker {
 
     fn streams(&self) -> &StreamManager {
         self.broker.as_ref().expect("broker is running").streams()
+    }
+
+    /// Runs an operation as a request would, with the HTTP runtime as its context.
+    fn run<T>(&self, operation: impl FnOnce(&Arc<HttpBatchApiBackend>) -> T) -> T {
+        let broker = self.broker.as_ref().expect("broker is running");
+        let _runtime = broker.http.runtime().enter();
+        operation(&broker.services.streams)
+    }
+
+    fn create(&self, name: &str, schema: Option<&serde_json::Value>) -> Result<(), ServiceError> {
+        let args = CreateStreamArgs { stream: name.to_owned(), schema: schema.cloned(), ..CreateStreamArgs::default() };
+        self.run(|service| service.create(&args, IfExists::Refuse)).map(drop)
+    }
+
+    fn delete(&self, served: &ServedStream) -> Result<(), ServiceError> {
+        let stream = StreamRef { name: &served.name, stream_id: served.stream_id.as_deref() };
+        self.run(|service| service.delete(stream, IfDeclared::Refuse, || {})).map(drop)
+    }
+
+    /// Commits the deletion of a stream, and leaves its storage in the trash.
+    fn delete_without_purge(&self, served: &ServedStream) -> DeletedStream {
+        let deleted = DeletedStream {
+            stream_id: served.stream_id.clone().expect("it is durable"),
+            stream: served.journal_id.expect("it is durable"),
+            name: served.name.clone(),
+            deleted_us: 1,
+            purged_us: None,
+        };
+        let _name_lock = self.streams().lock_name(&served.name);
+        self.streams().delete_locked(&deleted, || {}).expect("deleted");
+        deleted
     }
 
     fn address(&self, name: &str) -> StreamAddress {
@@ -143,10 +173,11 @@ fn writer_panic_is_detected_and_fails_the_stop() {
 fn deletion_waits_for_a_stalled_writer() {
     let running = TestBroker::start();
     let streams = running.streams();
-    let Ok(served) = BrokerStreamManager::create(streams, "h", None, None, None) else { panic!("not created") };
+    running.create("h", None).expect("created");
+    let served = streams.find("h").expect("served");
     let stall = AdminJob::task(|_| std::thread::sleep(Duration::from_secs(31)));
     assert!(streams.jobs().send(WriterJob::Admin(stall)).is_ok());
-    delete(streams, &served).expect("the deletion runs, so it must not time out");
+    running.delete(&served).expect("the deletion runs, so it must not time out");
 }
 
 #[test]
@@ -251,19 +282,18 @@ fn failed_creation_leaves_the_name_free() {
 fn retry_completes_an_interrupted_creation() {
     let running = TestBroker::start();
     let schema = declared("a").schema;
-    let create =
-        |name, schema| running.streams().create(name, schema, None, None).map(drop).map_err(|error| error.kind);
-    for (name, asked_again, answer) in [("a", schema.as_ref(), Ok(())), ("b", None, Err(ErrorKind::Conflict))] {
+    let create = |name, schema| running.create(name, schema).map_err(|error| AdminError::from(error).kind);
+    for (name, asked_again, answer) in [("a", schema.as_ref(), Ok(())), ("b", None, Err(AdminErrorKind::Invalid))] {
         let fault = streamcast_faults::inject_fault(
             FaultyCall::Sync,
             &running.root.path().join("lake.db-wal"),
             libc::EIO,
             usize::MAX,
         );
-        assert_eq!([create(name, schema.as_ref()), create(name, schema.as_ref())], [Err(ErrorKind::Unavailable); 2]);
+        assert_eq!([create(name, schema.as_ref()), create(name, schema.as_ref())], [Err(AdminErrorKind::Storage); 2]);
         drop(fault);
         assert_eq!(create(name, asked_again), answer);
-        assert_eq!((running.publish(name, 7), create(name, schema.as_ref())), (1, Err(ErrorKind::Conflict)));
+        assert_eq!((running.publish(name, 7), create(name, schema.as_ref())), (1, Err(AdminErrorKind::Invalid)));
     }
 }
 
@@ -284,8 +314,8 @@ fn deletion_removes_only_the_streams_own_table() {
     let other = elsewhere.path().join("x/other.txt");
     std::fs::write(&other, "mine").expect("written");
     let served = running.streams().find("x").expect("served");
-    let streams: &dyn BrokerStreamManager = running.streams();
-    let deleted = delete(streams, &served).expect("deleted");
+    let streams = running.streams();
+    let deleted = running.delete_without_purge(&served);
     assert!(table_exists("x"), "the table is deleted asynchronously");
     let again = start(running.streams(), &declared("x"));
     assert!(matches!(again, Err(ServiceError::DeletionPending { .. })), "its table is still there");
@@ -309,12 +339,11 @@ fn stream_is_served_again_after_failed_deletion() {
     start(running.streams(), &declared("x")).expect("started");
     running.publish("x", 1);
     let served = running.streams().find("x").expect("served");
-    let streams: &dyn BrokerStreamManager = running.streams();
     // Holding SQLite's write lock makes every commit fail.
     let other = rusqlite::Connection::open(running.streams().root().join("journal.db")).expect("opens");
     other.execute_batch("BEGIN IMMEDIATE").expect("locked");
-    let refused = delete(streams, &served).expect_err("the journal is locked");
-    assert_eq!(refused.kind, ErrorKind::Unavailable);
+    let refused = running.delete(&served).expect_err("the journal is locked");
+    assert!(matches!(refused, ServiceError::Journal(_)), "{refused}");
     other.execute_batch("ROLLBACK").expect("unlocked");
     assert_eq!(running.publish("x", 1), 2);
 }
@@ -325,9 +354,7 @@ fn leftover_directory_does_not_block_name_reuse() {
     let root = running.streams().root().to_owned();
     // Simulates a crash or a full disk: the deletion is committed, but the directory was not moved.
     let leave = |running: &TestBroker| {
-        let (streams, served): (&dyn BrokerStreamManager, _) =
-            (running.streams(), running.streams().find("x").expect("served"));
-        let deleted = delete(streams, &served).expect("deleted");
+        let deleted = running.delete_without_purge(&running.streams().find("x").expect("served"));
         std::fs::rename(root.join(".deleted").join(&deleted.stream_id).join("x"), root.join("x")).expect("moved back");
     };
     start(running.streams(), &declared("x")).expect("started");
@@ -370,7 +397,7 @@ fn hung_operation_does_not_block_other_streams() {
     start(streams, &declared("y")).expect("started");
     assert_eq!(running.publish("y", 1), 1);
     let served = streams.find("y").expect("served");
-    delete(streams, &served).expect("deleted");
+    running.delete(&served).expect("deleted");
     start(streams, &declared("y")).expect("started");
     streams.stop_locked("y", TIMEOUT).expect("stopped");
 }
@@ -390,7 +417,7 @@ fn deletion_does_not_seal_rows() {
     assert_eq!((sealed_end("x"), sealed_end("y")), (Some(1), Some(1)));
     let (stopped, deleted) = (streams.find("x").expect("served"), streams.find("y").expect("served"));
     streams.stop_locked("x", TIMEOUT).expect("stopped");
-    delete(streams, &deleted).expect("deleted");
+    running.delete(&deleted).expect("deleted");
     assert_eq!(stopped.counters.lake.sealed_end(), Some(2), "stopping seals");
     assert_eq!(deleted.counters.lake.sealed_end(), Some(1));
 }
@@ -401,9 +428,9 @@ fn stale_handle_cannot_delete_a_recreated_stream() {
     let streams = running.streams();
     start(streams, &declared("x")).expect("started");
     let first = streams.find("x").expect("served");
-    delete(streams, &first).expect("deleted");
+    running.delete(&first).expect("deleted");
     start(streams, &declared("x")).expect("the name is free");
-    assert_eq!(delete(streams, &first).expect_err("it is gone").kind, ErrorKind::NotFound);
+    assert!(running.delete(&first).expect_err("it is gone").is_not_found());
     assert_eq!(running.publish("x", 1), 1);
 }
 
@@ -414,7 +441,7 @@ fn deleted_stream_is_deallocated() {
     running.publish("a", 1);
     let served = running.streams().find("a").expect("found");
     let weak = Arc::downgrade(&served);
-    delete(running.streams(), &served).expect("deleted");
+    running.delete(&served).expect("deleted");
     drop(served);
     // Shards and the writer refresh their stream table on their next message.
     start(running.streams(), &declared("b")).expect("served");

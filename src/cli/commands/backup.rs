@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use indicatif::{HumanBytes, ProgressBar};
 use serde::de::DeserializeOwned;
 use streamcast_lake::{BackupProgress, BackupSummary, RestoredBackupStream, verify_backup};
-use streamcast_streams::{AdminRequest, RestoreBackupArgs, RestoredBackup, backup_error};
+use streamcast_streams::{AdminRequest, RestoreBackupArgs, RestoredBackup, ServiceError};
 
 use crate::cli::admin::{AdminArgs, print_warnings, report_admin_error};
 use crate::cli::exit::CliResult;
@@ -51,7 +51,7 @@ pub(crate) fn run(BackupCommandArgs { directory, streams, verify, admin }: Backu
     let bar = progress_bar(PROGRESS_TEMPLATE, false);
     let verified = verify_backup(&absolute(&directory), &mut |progress| show_progress(&bar, progress));
     bar.finish_and_clear();
-    admin.print(&verified.map_err(|error| report_admin_error(&backup_error(error)))?, |it| {
+    admin.print(&verified.map_err(|error| report_admin_error(&ServiceError::from(error).into()))?, |it| {
         format!("{} is intact: {}, from {}", it.directory.display(), contents(it), format_timestamp(it.created_us))
     })
 }

@@ -11,7 +11,8 @@ use crate::cli::help::examples;
 
 /// Create a durable stream
 ///
-/// A running broker serves the stream at once. Without one, the data root is created if it is missing. To set limits or
+/// An existing stream is never changed. A running broker serves the stream at once.
+/// Without one, the data root is created if it is missing. To set limits or
 /// replay options, also name the stream in the configuration file; the schema need not be repeated.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["create trades --schema trades.json --exactly-once", "create trades --from trades.parquet"]))]
@@ -32,9 +33,12 @@ pub(crate) struct CreateStreamCommandArgs {
     /// Comma-separated sort columns of the table [default: none]
     #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
     sort_by: Vec<String>,
-    /// Comma-separated key columns for `subscribe --snapshot latest`; also sets the key of an existing stream [default: none]
+    /// Comma-separated key columns for `subscribe --snapshot latest` [default: none]
     #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
     key: Option<Vec<String>>,
+    /// CEL expression that every row must satisfy, such as 'entry.size > 0' [default: none]
+    #[arg(long, value_name = "EXPRESSION")]
+    validator: Option<String>,
     /// Location of the stream's tables, an s3:// or file:// prefix [default: as configured, else the data root]
     #[arg(long, value_name = "URI")]
     published: Option<String>,
@@ -44,13 +48,24 @@ pub(crate) struct CreateStreamCommandArgs {
 
 /// Runs `create`. Creating an identical stream again succeeds and changes nothing.
 pub(crate) fn run(args: CreateStreamCommandArgs) -> CliResult {
-    let CreateStreamCommandArgs { name: stream, schema, from, syntax, exactly_once, sort_by, key, published, admin } =
-        args;
+    let CreateStreamCommandArgs {
+        name: stream,
+        schema,
+        from,
+        syntax,
+        exactly_once,
+        sort_by,
+        key,
+        validator,
+        published,
+        admin,
+    } = args;
     let schema = match from {
         Some(path) => Some(syntax.infer_schema(&open_data_file(&path)?)?),
         None => schema.as_deref().map(read_schema).transpose()?,
     };
-    let request = AdminRequest::Create(CreateStreamArgs { stream, schema, sort_by, key, exactly_once, published });
+    let request =
+        AdminRequest::Create(CreateStreamArgs { stream, schema, sort_by, key, validator, exactly_once, published });
     let created: CreatedStream = admin.target_ignoring_default_config()?.call(request)?;
     print_warnings(&created.warnings);
     admin.print(&created, |CreatedStream { name, stream_id, end_offset, created, .. }| {

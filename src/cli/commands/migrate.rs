@@ -31,8 +31,12 @@ pub(crate) struct MigrateSchemaCommandArgs {
 /// Runs `migrate` and prints the new log, its first offset and its table.
 pub(crate) fn run(MigrateSchemaCommandArgs { name, schema, sort_by, admin }: MigrateSchemaCommandArgs) -> CliResult {
     let sort_by = sort_by.map(|columns| columns.into_iter().filter(|column| !column.is_empty()).collect());
-    let migrated: LiveLogChange =
-        admin.call(AdminRequest::Migrate { stream: name, schema: read_schema(&schema)?, sort_by })?;
+    let migrated: LiveLogChange = admin.call(AdminRequest::Migrate(streamcast_streams::MigrateArgs {
+        stream: name,
+        schema: read_schema(&schema)?,
+        sort_by,
+        ..Default::default()
+    }))?;
     print_warnings(&migrated.warnings);
     admin.print(&migrated, describe)
 }

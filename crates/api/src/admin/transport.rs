@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::check_durable_name;
 use streamcast_streams::{
-    AdminCall, AdminError, AdminErrorKind, AdminRequest, BatchApiError, BrokerAdmin, GrantScope, InvalidAdminRequest,
-    required_action, try_spawn_blocking,
+    AdminCall, AdminError, AdminErrorKind, AdminRequest, BatchApiError, GrantScope, HttpBatchApiBackend,
+    InvalidAdminRequest, required_action, try_spawn_blocking,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -46,13 +46,13 @@ type RunningOperation = Pin<Box<dyn Future<Output = Result<Value, AdminError>> +
 /// The admin API on one kind of listener. The Unix socket and the network have separate endpoints, so that remote
 /// callers cannot lock out the local operator.
 pub(crate) struct AdminEndpoint {
-    service: Arc<BrokerAdmin>,
+    service: Arc<HttpBatchApiBackend>,
     node: Arc<dyn NodeAdmin>,
     slots: Arc<Semaphore>,
 }
 
 impl AdminEndpoint {
-    pub(crate) fn new(service: Arc<BrokerAdmin>, node: Arc<dyn NodeAdmin>) -> Self {
+    pub(crate) fn new(service: Arc<HttpBatchApiBackend>, node: Arc<dyn NodeAdmin>) -> Self {
         Self { service, node, slots: Arc::new(Semaphore::new(MAX_OPERATIONS)) }
     }
 
@@ -89,7 +89,7 @@ impl AdminEndpoint {
         let quota_permit = match (&request, caller.as_ref()) {
             (AdminRequest::Create(args), Some(caller)) if check_durable_name(&args.stream).is_ok() => {
                 let schema_bytes = args.schema.as_ref().map_or(0, |schema| schema.to_string().len());
-                match self.service.batches.reserve_stream(caller.stream_owner(), (&args.stream, schema_bytes)).await {
+                match self.service.reserve_stream(caller.stream_owner(), (&args.stream, schema_bytes)).await {
                     Ok(permit) => permit,
                     Err(error) => return reservation_refused(error),
                 }
@@ -107,8 +107,10 @@ impl AdminEndpoint {
                 |name: &str| caller.as_ref().is_none_or(|it| it.allows(action, AuthResource::Stream(name)));
             let progress = |value| drop(progress.send_replace(value));
             let result = match request {
-                AdminRequest::Status {} => service.check_running().map(|()| node.status()),
-                AdminRequest::Handover { to } => service.check_running().and_then(|()| node.hand_over(to)),
+                AdminRequest::Status {} => service.check_running().map(|()| node.status()).map_err(AdminError::from),
+                AdminRequest::Handover { to } => {
+                    service.check_running().map_err(AdminError::from).and_then(|()| node.hand_over(to))
+                }
                 request => service.execute(request, AdminCall { is_visible: &is_visible, progress: &progress }),
             };
             if let Some((principal, operation)) = audit {

@@ -90,8 +90,16 @@ impl HttpRequestDispatcher {
             let router = router(&settings).with_state(WeakHttpDispatcherRef(app.clone()));
             let history = Arc::default();
             Self {
-                admin: settings.admin.clone().map(|(service, node)| AdminEndpoint::new(service, node)),
-                socket_admin: settings.admin.clone().map(|(service, node)| AdminEndpoint::new(service, node)),
+                admin: settings
+                    .batches
+                    .clone()
+                    .zip(settings.admin.clone())
+                    .map(|(service, node)| AdminEndpoint::new(service, node)),
+                socket_admin: settings
+                    .batches
+                    .clone()
+                    .zip(settings.admin.clone())
+                    .map(|(service, node)| AdminEndpoint::new(service, node)),
                 query,
                 forwarder,
                 settings,

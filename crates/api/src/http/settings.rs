@@ -7,7 +7,7 @@ use std::time::Duration;
 use streamcast_auth::{Authenticator, QuotaAccount, QuotaPermit, WebSocketAuthorization};
 use streamcast_session::{EstablishedTlsSession, ReloadableTlsConfig};
 use streamcast_shards::ConnectionLimit;
-use streamcast_streams::{BrokerAdmin, HttpBatchApiBackend, StreamRegistry, StreamRegistrySettings};
+use streamcast_streams::{HttpBatchApiBackend, StreamRegistry, StreamRegistrySettings};
 
 use super::host::HostHttpSettings;
 use super::routing::RequestRouter;
@@ -57,8 +57,8 @@ pub struct HttpSettings {
     pub has_control_listener: bool,
     /// The batch API; `None` disables it.
     pub batches: Option<Arc<HttpBatchApiBackend>>,
-    /// The admin API; `None` disables it.
-    pub admin: Option<(Arc<BrokerAdmin>, Arc<dyn NodeAdmin>)>,
+    /// The operations on the process. With `batches`, they make up the admin API.
+    pub admin: Option<Arc<dyn NodeAdmin>>,
     /// Executes SQL queries; with `None`, `/v1/query` answers 501.
     pub sql: Option<Arc<dyn SqlService>>,
     /// TLS certificates. If set, every TCP connection must use TLS.

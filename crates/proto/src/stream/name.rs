@@ -48,7 +48,7 @@ pub enum StreamNameError {
         code(invalid_stream_name),
         help(
             "A durable stream's name is also its directory name: 1 to 128 bytes, with no leading dot, slash, \
-             percent sign, double quote or control character."
+             percent sign, question mark, number sign, double quote or control character."
         )
     )]
     TooLong {
@@ -63,7 +63,7 @@ pub enum StreamNameError {
         code(invalid_stream_name),
         help(
             "A durable stream's name is also its directory name: 1 to 128 bytes, with no leading dot, slash, \
-             percent sign, double quote or control character."
+             percent sign, question mark, number sign, double quote or control character."
         )
     )]
     LeadingDot {
@@ -89,7 +89,7 @@ pub enum StreamNameError {
         code(invalid_stream_name),
         help(
             "A durable stream's name is also its directory name: 1 to 128 bytes, with no leading dot, slash, \
-             percent sign, double quote or control character."
+             percent sign, question mark, number sign, double quote or control character."
         )
     )]
     Character {
@@ -119,6 +119,19 @@ pub fn check_durable_name(name: &str) -> Result<(), StreamNameError> {
         return Err(StreamNameError::Reserved { name: name.to_owned() });
     }
     match name.chars().find(|character| matches!(character, '/' | '%' | '"') || character.is_control()) {
+        Some(character) => Err(StreamNameError::Character { name: name.to_owned(), character }),
+        None => Ok(()),
+    }
+}
+
+/// Validates the name of a durable stream that is about to be created. Such a name also has no `?` or `#`, which would
+/// end the path of its table's URI.
+///
+/// # Errors
+/// [`StreamNameError`] for the first rule that `name` violates.
+pub fn check_new_durable_name(name: &str) -> Result<(), StreamNameError> {
+    check_durable_name(name)?;
+    match name.chars().find(|character| matches!(character, '?' | '#')) {
         Some(character) => Err(StreamNameError::Character { name: name.to_owned(), character }),
         None => Ok(()),
     }

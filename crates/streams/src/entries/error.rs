@@ -46,6 +46,12 @@ pub struct BatchApiError {
     pub details: Option<Value>,
 }
 
+impl miette::Diagnostic for BatchApiError {
+    fn code<'a>(&'a self) -> Option<Box<dyn std::fmt::Display + 'a>> {
+        Some(Box::new(self.code))
+    }
+}
+
 impl BatchApiError {
     /// Creates an error without details. The message is truncated, because it may quote client input.
     pub fn new(kind: ErrorKind, code: &'static str, message: impl Into<String>) -> Self {
@@ -94,6 +100,13 @@ impl BatchApiError {
             "idempotency_key_reused",
             "the idempotency key was already used with a different body",
         )
+    }
+
+    /// `history_is_guarded`: the configuration requires the stream to keep all its rows.
+    #[must_use]
+    pub fn guarded(name: &str) -> Self {
+        let message = format!("stream {name:?} has a history guard in the configuration");
+        Self::new(ErrorKind::Conflict, "history_is_guarded", message)
     }
 
     /// `stream_retired`: the stream is read-only.

@@ -22,9 +22,9 @@ impl HttpBatchApiBackend {
         &self,
         streams: Vec<Arc<BatchApiStreamHandle>>,
     ) -> Result<Vec<(String, Vec<u64>)>, BatchApiError> {
-        let directory = self.directory();
+        let manager = Arc::clone(&self.manager);
         let read = move |stream: Arc<BatchApiStreamHandle>| {
-            Ok((stream.served.name.clone(), directory.log_numbers(stream.journal_id, &stream.served.name)?))
+            Ok((stream.served.name.clone(), manager.log_numbers(stream.journal_id, &stream.served.name)?))
         };
         self.run_blocking(move || streams.into_iter().map(read).collect()).await
     }
@@ -35,8 +35,8 @@ impl HttpBatchApiBackend {
         stream: &BatchApiStreamHandle,
         number: u64,
     ) -> Result<Option<LogTableMetadata>, BatchApiError> {
-        let (directory, id, name) = (self.directory(), stream.journal_id, stream.served.name.clone());
-        let table = self.run_store_io(stream, move || directory.log_table(id, &name, number)).await;
+        let (manager, id, name) = (Arc::clone(&self.manager), stream.journal_id, stream.served.name.clone());
+        let table = self.run_store_io(stream, move || manager.log_table(id, &name, number)).await;
         // A migration or deletion during the read replaces the served stream.
         self.check_served(stream).and(table)
     }

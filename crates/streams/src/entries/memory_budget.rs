@@ -96,7 +96,7 @@ impl GrowableMemoryReservation<'_> {
     ///
     /// # Errors
     /// 429 if the missing memory does not become available in time.
-    pub(crate) async fn finish(mut self, bytes: usize) -> Result<MemoryReservation, BatchApiError> {
+    pub async fn finish(mut self, bytes: usize) -> Result<MemoryReservation, BatchApiError> {
         if bytes <= UNMETERED_RESPONSE_BYTES {
             return Ok(None);
         }

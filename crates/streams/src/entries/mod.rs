@@ -6,7 +6,6 @@
 
 pub(crate) mod blocking;
 pub(crate) mod body;
-pub(crate) mod directory;
 pub(crate) mod error;
 pub(crate) mod followers;
 pub(crate) mod limits;
@@ -17,6 +16,7 @@ pub(crate) mod quotas;
 pub(crate) mod read;
 pub(crate) mod scan;
 pub(crate) mod service;
+pub(crate) mod storage;
 pub(crate) mod time;
 pub(crate) mod token;
 pub(crate) mod validator;

@@ -7,13 +7,13 @@ const PREFIX: &str = "str_";
 /// Returns true if a stream can be created under `name`: a letter or digit, then letters, digits, `_`, `.` or `-`, at
 /// most 128 characters, and not shaped like a stream id.
 #[must_use]
-pub(crate) fn is_valid_stream_name(name: &str) -> bool {
+pub fn is_valid_stream_name(name: &str) -> bool {
     is_managed_name(name) && uuid_from_id(name).is_none()
 }
 
 /// Formats a stream's UUID as its API id: `str_` followed by 32 hex digits.
 #[must_use]
-pub(crate) fn id_from_uuid(stream_id: &str) -> String {
+pub fn id_from_uuid(stream_id: &str) -> String {
     let mut id = String::with_capacity(36);
     id.push_str(PREFIX);
     id.extend(stream_id.chars().filter(|character| *character != '-'));

@@ -19,7 +19,6 @@ use streamcast_table::{ArrowRowFormat, ParquetCodecError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::blocking::{BlockingTaskLimiter, panic_error};
-use super::directory::BrokerStreamManager;
 use super::error::BatchApiError;
 use super::followers::FollowerRegistry;
 use super::limits::{
@@ -30,11 +29,12 @@ use super::memory_budget::MemoryBudget;
 use super::name;
 use super::read::coalesce::{CommitRateTracker, ReadCache, ReaderWakeupTimer};
 use super::token::CursorCodec;
+use super::validator::CelValidator;
 use super::validator::memory::{CompiledValidatorSlot, ValidatorMemory};
 use super::waiters::CommitWaiters;
 use super::write::fingerprint::RequestFingerprint;
 use super::write::purge::ErasedRowPurgeTasks;
-use crate::ErrorKind;
+use crate::{ErrorKind, ServiceError, StreamManager, StreamRef};
 
 /// A served durable stream together with its batch API state (ids, validator, concurrency limits).
 pub struct BatchApiStreamHandle {
@@ -98,6 +98,12 @@ impl BatchApiStreamHandle {
         Arc::clone(&self.retained.validator.read().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// Names this stream, and no later one of the same name, in an operation.
+    #[must_use]
+    pub fn reference(&self) -> StreamRef<'_> {
+        StreamRef { name: &self.served.name, stream_id: self.served.stream_id.as_deref() }
+    }
+
     /// Offset that the stream's next row will get.
     #[must_use]
     pub fn end(&self) -> i64 {
@@ -152,7 +158,8 @@ impl BatchApiStreamHandle {
 
 /// The batch API of one broker: stream management, inserts, reads and erasures, independent of HTTP.
 pub struct HttpBatchApiBackend {
-    pub(super) directory: Arc<dyn BrokerStreamManager>,
+    /// Starts and stops the streams.
+    pub manager: Arc<StreamManager>,
     pub(super) jobs: JobSender,
     pub(super) readers: ReaderPoolHandle,
     pub(super) seek: SeekHandle,
@@ -180,7 +187,7 @@ pub struct HttpBatchApiBackend {
     pub(super) erasure_pool: BlockingTaskLimiter,
     /// Compiles validators. A short regex can take seconds if it case-folds all of Unicode.
     pub(super) compile_pool: BlockingTaskLimiter,
-    pub(super) validator_memory: Arc<ValidatorMemory>,
+    pub(crate) validator_memory: Arc<ValidatorMemory>,
     /// Creates and reopens streams, which waits for the disk and must not queue behind body parsing.
     pub(super) create_pool: BlockingTaskLimiter,
     /// Thread pool for stream deletions. They can wait a long time for background maintenance, so they do not share the
@@ -199,8 +206,21 @@ pub struct HttpBatchApiBackend {
     pub(super) ticker: ReaderWakeupTimer,
 }
 
+/// The threads on which an operation runs. Each kind of waiting has its own, so that it cannot starve the others.
+#[derive(Clone, Copy)]
+pub enum OperationPool<'a> {
+    /// Waits for the journal.
+    Create,
+    /// Compiles a validator.
+    Compile,
+    /// Waits for the maintenance of a stream's files.
+    Delete,
+    /// Waits for the disk or the bucket of this stream's tables.
+    Storage(&'a BatchApiStreamHandle),
+}
+
 /// Error for a command that yielded the outcome of another command, which would be a bug in the journal.
-pub(super) fn unexpected_outcome(outcome: &CommandOutcome) -> BatchApiError {
+pub(crate) fn unexpected_outcome(outcome: &CommandOutcome) -> BatchApiError {
     BatchApiError::unavailable(format!("unexpected journal outcome: {outcome:?}"))
 }
 
@@ -209,20 +229,18 @@ impl HttpBatchApiBackend {
     /// responses and filters each get a memory budget of `budget_bytes`.
     #[must_use]
     pub fn new(
-        directory: Arc<dyn BrokerStreamManager>,
-        jobs: JobSender,
-        (readers, seek): (ReaderPoolHandle, SeekHandle),
-        waiters: CommitWaiters,
-        telemetry: Arc<BrokerTelemetry>,
+        manager: Arc<StreamManager>,
+        seek: SeekHandle,
         recorded: StreamAdminMetadataSnapshot,
         budget_bytes: usize,
     ) -> Self {
+        let telemetry = Arc::clone(&manager.telemetry);
         Self {
-            directory,
-            jobs,
-            readers,
+            jobs: manager.jobs().clone(),
+            readers: manager.readers.clone(),
+            waiters: manager.waiters.clone(),
+            manager,
             seek,
-            waiters,
             followers: Arc::default(),
             validator_memory: Arc::new(ValidatorMemory::new(Arc::clone(&telemetry.memory))),
             telemetry,
@@ -258,7 +276,8 @@ impl HttpBatchApiBackend {
     /// Returns true if local callers may manage streams without a policy, because only this host can reach the broker.
     #[must_use]
     pub fn allows_local_admin(&self) -> bool {
-        self.directory.allows_local_admin()
+        let config = self.manager.config();
+        !config.auth.is_enabled() && config.listen.ip().to_canonical().is_loopback()
     }
 
     /// Looks up a stream by name or `str_` id.
@@ -267,7 +286,7 @@ impl HttpBatchApiBackend {
     /// 404 if it does not exist, 409 if it is not durable, 410 for the id of a deleted stream, 503 if it is not being
     /// served.
     pub fn find(&self, name: &str) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
-        let catalog = self.directory.catalog();
+        let catalog = self.manager.table();
         if let Some(uuid) = name::uuid_from_id(name) {
             let has_id = |stream: &&Arc<ServedStream>| stream.stream_id.as_ref() == Some(&uuid);
             if let Some(served) = catalog.served().find(has_id) {
@@ -289,7 +308,7 @@ impl HttpBatchApiBackend {
         // Fall back to a lookup by name, because a stream in the configuration file can have a name that looks like a
         // `str_` id.
         let served = catalog.find(name).filter(|stream| !(catalog.limits.hidden)(&stream.name));
-        let absent = || match self.directory.failure_reason(name) {
+        let absent = || match self.manager.failure(name) {
             Some(reason) => BatchApiError::unavailable(format!("the stream is out of service; retry later: {reason}")),
             None if catalog.is_reserved(name) => BatchApiError::not_served(),
             None => BatchApiError::stream_not_found(name),
@@ -302,7 +321,7 @@ impl HttpBatchApiBackend {
     #[must_use]
     pub fn name_for_id(&self, id: &str) -> Option<String> {
         let uuid = name::uuid_from_id(id)?;
-        let catalog = self.directory.catalog();
+        let catalog = self.manager.table();
         let has_id = |stream: &&Arc<ServedStream>| stream.stream_id.as_deref() == Some(&*uuid);
         if let Some(known) = catalog.served().find(has_id).or_else(|| catalog.entries().iter().find(has_id)) {
             return Some(known.name.clone());
@@ -317,12 +336,35 @@ impl HttpBatchApiBackend {
     ///
     /// # Errors
     /// 410 if it was deleted, 503 if it was stopped.
-    pub(super) fn check_served(&self, stream: &BatchApiStreamHandle) -> Result<(), BatchApiError> {
-        let catalog = self.directory.catalog();
+    pub fn check_served(&self, stream: &BatchApiStreamHandle) -> Result<(), BatchApiError> {
+        let catalog = self.manager.table();
         if catalog.find(&stream.served.name).is_some_and(|served| Arc::ptr_eq(served, &stream.served)) {
             return Ok(());
         }
         Err(self.deleted_error(&stream.id).unwrap_or_else(BatchApiError::not_served))
+    }
+
+    /// Makes inserts use a validator that the journal has stored. If it is not `compiled`, the next insert compiles it.
+    pub(crate) fn install_validator(
+        &self,
+        stream: u32,
+        version: u64,
+        source: Option<String>,
+        compiled: Option<CelValidator>,
+    ) {
+        let mut recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
+        recorded.validators.insert(stream, (version, source.clone()));
+        drop(recorded);
+        let validator = Arc::new(VersionedRowValidator::new(version, source));
+        if let Some(compiled) = compiled {
+            self.validator_memory.cache(&validator.compiled, Arc::new(compiled));
+        }
+        let served = self.manager.table().find_by_journal_id(stream).and_then(|served| self.stream(served).ok());
+        let known =
+            served.or_else(|| self.streams.read().unwrap_or_else(PoisonError::into_inner).get(&stream).cloned());
+        if let Some(known) = known {
+            known.update_validator(&validator);
+        }
     }
 
     /// Drops the cached state of the stream with this journal id, and returns its handle if it had one.
@@ -333,7 +375,8 @@ impl HttpBatchApiBackend {
     }
 
     /// Returns the 410 error for `id` if that stream has been deleted.
-    pub(super) fn deleted_error(&self, id: &str) -> Option<BatchApiError> {
+    #[must_use]
+    pub fn deleted_error(&self, id: &str) -> Option<BatchApiError> {
         let uuid = name::uuid_from_id(id)?;
         let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
         // Use the latest deletion record: the stream may have been deleted, restored from a backup and deleted again.
@@ -345,7 +388,7 @@ impl HttpBatchApiBackend {
     /// Returns all served durable streams, sorted by name.
     #[must_use]
     pub fn list(&self) -> Vec<Arc<BatchApiStreamHandle>> {
-        let catalog = self.directory.catalog();
+        let catalog = self.manager.table();
         let names = catalog.listed_names.iter().filter_map(|name| catalog.find(name));
         names.filter_map(|served| self.stream(served).ok()).collect()
     }
@@ -430,6 +473,26 @@ impl HttpBatchApiBackend {
         self.parse_pool.run(work).await
     }
 
+    /// Runs an operation on a blocking thread of `pool`. Once it has begun, it continues if the future is dropped.
+    ///
+    /// # Errors
+    /// The operation's error, or if no thread can be started.
+    pub async fn spawn<T: Send + 'static>(
+        self: &Arc<Self>,
+        pool: OperationPool<'_>,
+        operation: impl FnOnce(&Arc<Self>) -> Result<T, ServiceError> + Send + 'static,
+    ) -> Result<T, ServiceError> {
+        let pool = match pool {
+            OperationPool::Create => &self.create_pool,
+            OperationPool::Compile => &self.compile_pool,
+            OperationPool::Delete => &self.delete_pool,
+            OperationPool::Storage(stream) if stream.is_local() => &self.disk_pool,
+            OperationPool::Storage(_) => &self.bucket_pool,
+        };
+        let service = Arc::clone(self);
+        pool.run(move || Ok(operation(&service))).await?
+    }
+
     /// Runs blocking I/O on a stream's tables or metadata. Buckets and local disks have separate pools, so that an
     /// unresponsive bucket does not delay local streams.
     pub(super) async fn run_store_io<T: Send + 'static>(
@@ -512,10 +575,5 @@ impl HttpBatchApiBackend {
             }
             tokio::task::yield_now().await;
         }
-    }
-
-    /// Returns a handle to the broker's stream directory.
-    pub(super) fn directory(&self) -> Arc<dyn BrokerStreamManager> {
-        Arc::clone(&self.directory)
     }
 }

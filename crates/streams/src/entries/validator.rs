@@ -15,14 +15,14 @@ use cel::objects::{Key, Map};
 use cel::{Context, Env, IdedExpr, Value};
 use streamcast_journal::FrameRefusal;
 use streamcast_proto::json::JsonValue;
-use streamcast_proto::{RowBatch, json};
+use streamcast_proto::{ColumnDataType, RowBatch, Schema, json};
 use streamcast_sys::BudgetReservation;
 
 use self::memory::ValidatorMemory;
 use self::pattern::CompiledRegexes;
 use super::body::InvalidEntries;
 use super::error::BatchApiError;
-use super::limits::MAX_FAILURES;
+use super::limits::{MAX_FAILURES, VALIDATOR_STACK_BYTES};
 use crate::ErrorKind;
 
 /// Maximum length of a validator's source in bytes.
@@ -116,6 +116,8 @@ pub(crate) struct CelValidator {
     expression: IdedExpr,
     complexity: CelExpressionComplexity,
     patterns: Arc<CompiledRegexes>,
+    /// The members of the entry that the expression names, each as a column and the fields below it.
+    members: Vec<Vec<String>>,
     memory: Arc<ValidatorMemory>,
     /// The memory of the compiled expression and its regexes.
     reservation: BudgetReservation,
@@ -186,7 +188,32 @@ impl CelValidator {
             }
         };
         reservation.resize(source.len() + complexity.nodes as usize * NODE_BYTES + pattern::compiled_bytes(&patterns));
-        Ok(Self { expression, complexity, patterns: Arc::new(patterns), memory: Arc::clone(memory), reservation })
+        Ok(Self {
+            expression,
+            complexity,
+            patterns: Arc::new(patterns),
+            members: analyzer.members,
+            memory: Arc::clone(memory),
+            reservation,
+        })
+    }
+
+    /// Returns the dotted name of a column or struct field that the expression uses and `schema` lacks.
+    pub(crate) fn find_unknown_column(&self, schema: &Schema) -> Option<String> {
+        if schema.is_any_object() {
+            return None;
+        }
+        self.members.iter().find_map(|path| {
+            let mut columns = schema.columns();
+            for (depth, name) in path.iter().enumerate() {
+                match columns.iter().find(|column| column.name == *name).map(|column| &column.kind) {
+                    Some(ColumnDataType::Struct(fields)) => columns = fields.as_slice(),
+                    Some(_) => break,
+                    None => return Some(path[..=depth].join(".")),
+                }
+            }
+            None
+        })
     }
 
     /// Returns true if validating a body of this size is fast enough to run on the HTTP thread.
@@ -377,6 +404,7 @@ struct CelExpressionAnalyzer {
     complexity: CelExpressionComplexity,
     /// The regex patterns that appear as string literals in the CEL expression.
     patterns: Vec<String>,
+    members: Vec<Vec<String>>,
     /// Names of the CEL variables in scope at the node being visited.
     scope: Vec<String>,
     problem: Option<String>,
@@ -385,6 +413,10 @@ struct CelExpressionAnalyzer {
 impl CelExpressionAnalyzer {
     fn visit(&mut self, expression: &IdedExpr, depth: u32) {
         self.complexity.nodes += 1;
+        let is_entry_hidden = self.scope[1..].iter().any(|bound| bound == VARIABLE);
+        if !is_entry_hidden {
+            self.members.extend(entry_member(expression).filter(|path| !path.is_empty()));
+        }
         match &expression.expr {
             Expr::Unspecified | Expr::Literal(_) => {}
             Expr::Ident(name) => {
@@ -470,6 +502,39 @@ impl CelExpressionAnalyzer {
     fn reject(&mut self, reason: String) {
         self.problem.get_or_insert(reason);
     }
+}
+
+/// Returns the names by which `entry.a["b"]`, `entry.?a` or `"a" in entry` reaches a member of the entry.
+fn entry_member(expression: &IdedExpr) -> Option<Vec<String>> {
+    let (parent, name) = match &expression.expr {
+        Expr::Ident(name) if name == VARIABLE => return Some(Vec::new()),
+        Expr::Select(select) => (&*select.operand, select.field.as_str()),
+        Expr::Call(call) => match (call.func_name.as_str(), &call.args[..]) {
+            ("_[_]" | "_[?_]" | "_?._", [parent, key]) | ("@in", [key, parent]) => match &key.expr {
+                Expr::Literal(LiteralValue::String(name)) => (parent, name.inner()),
+                _ => return None,
+            },
+            _ => return None,
+        },
+        _ => return None,
+    };
+    let mut path = entry_member(parent)?;
+    path.push(name.to_owned());
+    Some(path)
+}
+
+/// Runs `work`, which compiles or evaluates validators, on a thread whose stack is large enough for that.
+///
+/// # Errors
+/// Those of `work`, or if the thread cannot be started.
+pub(crate) fn with_validator_stack<T: Send>(
+    work: impl FnOnce() -> Result<T, BatchApiError> + Send,
+) -> Result<T, BatchApiError> {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().stack_size(VALIDATOR_STACK_BYTES).spawn_scoped(scope, work);
+        let thread = thread.map_err(|error| BatchApiError::unavailable(format!("cannot start a thread: {error}")))?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 /// Returns the dotted name, such as `a.b.c`, that a chain of field selections spells.

@@ -7,15 +7,10 @@ use streamcast_session::{ConnectionQuery, ConnectionSummary, GlobalConnectionId,
 use streamcast_shards::ShardCommand;
 
 use super::stream_manager::StreamManager;
+use crate::error::ServiceError;
 
 /// Maximum wait for the shards' replies. A query waits behind the rows in a shard's inbox.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A shard did not answer a query about its connections in time.
-#[derive(Debug, thiserror::Error, miette::Diagnostic)]
-#[error("a shard did not answer within {} s", REPLY_TIMEOUT.as_secs())]
-#[diagnostic(code(shard_unresponsive), help("The shard is overloaded or the broker is stopping. Retry the command."))]
-pub(crate) struct ShardUnresponsive;
 
 impl StreamManager {
     /// Returns the number of frames queued for the stream's slowest subscriber, including all rows acknowledged before
@@ -30,7 +25,7 @@ impl StreamManager {
         &self,
         stream: Option<&str>,
         limit: usize,
-    ) -> Result<(Vec<ConnectionSummary>, usize), ShardUnresponsive> {
+    ) -> Result<(Vec<ConnectionSummary>, usize), ServiceError> {
         let stream = || stream.map(str::to_owned);
         let replies = self.query_shards(|_, reply| Some(ConnectionQuery::List { stream: stream(), limit, reply }))?;
         let total = replies.iter().map(|(_, total)| total).sum();
@@ -38,10 +33,7 @@ impl StreamManager {
     }
 
     /// Closes a WebSocket connection and returns its description, or `None` if it is not open.
-    pub(crate) fn close_websocket(
-        &self,
-        id: GlobalConnectionId,
-    ) -> Result<Option<ConnectionSummary>, ShardUnresponsive> {
+    pub(crate) fn close_websocket(&self, id: GlobalConnectionId) -> Result<Option<ConnectionSummary>, ServiceError> {
         let close = |shard, reply| (shard == id.shard).then_some(ConnectionQuery::Close { conn: id.conn, reply });
         Ok(self.query_shards(close)?.pop())
     }
@@ -50,7 +42,7 @@ impl StreamManager {
     fn query_shards<T>(
         &self,
         query: impl Fn(usize, mpsc::Sender<T>) -> Option<ConnectionQuery>,
-    ) -> Result<Vec<T>, ShardUnresponsive> {
+    ) -> Result<Vec<T>, ServiceError> {
         let (sender, receiver) = mpsc::channel();
         for (shard, inbox) in self.inboxes().iter().enumerate() {
             if let Some(query) = query(shard, sender.clone()) {
@@ -63,7 +55,7 @@ impl StreamManager {
             match receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
                 Ok(reply) => replies.push(reply),
                 Err(mpsc::RecvTimeoutError::Disconnected) => return Ok(replies),
-                Err(mpsc::RecvTimeoutError::Timeout) => return Err(ShardUnresponsive),
+                Err(mpsc::RecvTimeoutError::Timeout) => return Err(ServiceError::ShardUnresponsive(REPLY_TIMEOUT)),
             }
         }
     }

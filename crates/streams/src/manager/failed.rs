@@ -166,8 +166,8 @@ impl StreamManager {
         }
         let Some(_name_lock) = self.lock_name_within(name, Duration::ZERO) else { return };
         // The stream may have been deleted or stopped since it was found due. `start_declared` records a new failure.
-        if self.failure(name).is_some() && self.start_declared(name).is_ok() {
-            self.unfinished().remove(name);
+        if self.failure(name).is_some() {
+            let _marked_as_failed = self.start_declared(name);
         }
     }
 }

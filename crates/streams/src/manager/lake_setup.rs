@@ -19,8 +19,9 @@ use streamcast_sys::{StreamCounters, ThreadCpuAssignment};
 
 use super::startup::StartupFailures;
 use super::validate::{StartupMigrationPhase, validate_streams};
-use super::{build, cleanup, registry_runtime};
+use super::{build, cleanup, declared_streams};
 use crate::error::{ServiceError, UnusableSettingError};
+use crate::operations::validator::check_stored_validator;
 use crate::{StreamRegistryError, StreamRegistryRecord, read_declaration, read_declarations};
 
 /// The parts of a stream's metadata that client sessions need.
@@ -175,7 +176,10 @@ pub fn migrate_declared(config: &BrokerConfig) -> Result<(), ServiceError> {
                 let error = UnusableSettingError::MigrationNeedsRegistry { name: declared.name.clone() };
                 return Err(error.for_key(ConfigKey::stream(&declared.name, "migrate")).into());
             }
-            SchemaMigrationStatus::NewLog => begins_log = true,
+            SchemaMigrationStatus::NewLog => {
+                check_stored_validator(root.journal(), &declared.name, &schema)?;
+                begins_log = true;
+            }
         }
         due.push((declared, schema, pending));
     }
@@ -183,7 +187,7 @@ pub fn migrate_declared(config: &BrokerConfig) -> Result<(), ServiceError> {
         let (journal, lake) = (root.journal(), root.lake());
         // Check the control API's registry before migrating, so that a start that fails on the registry has not changed
         // any stream.
-        let names = registry_runtime::declared_names(config, journal)?.unwrap_or_default();
+        let names = declared_streams::declared_names(config, journal)?.unwrap_or_default();
         cleanup::vacate_all_names(config, lake, journal, &journal.recorded()?.deleted)?;
         validate_streams(config, &failures, journal, lake.store(), StartupMigrationPhase::Pending)?;
         // Check all streams before migrating any, because any of them may reveal that the data root is an outdated

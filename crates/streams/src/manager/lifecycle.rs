@@ -1,8 +1,6 @@
 //! Lifecycle operations (retire, migrate) on stopped streams of a running broker. Journal changes go through the writer
 //! thread.
 
-use std::sync::Arc;
-
 use streamcast_journal::JournalHandle;
 use streamcast_lake::{
     DataRoot, LifecycleError, LiveLogMetadata, MetadataStore, MetadataVersion, evict_finished_logs, is_journal_behind,
@@ -60,7 +58,7 @@ fn catch_up(
 /// Replays a stopped stream from its first offset to its end, as a subscriber would. Returns the number of rows, and the
 /// stored JSON of the row at `offset` if there is one.
 pub(crate) fn scan_history(
-    streams: &Arc<StreamManager>,
+    streams: &StreamManager,
     record: &JournalStreamMetadata,
     live: &LiveLogMetadata,
     offset: i64,

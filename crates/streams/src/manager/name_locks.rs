@@ -5,6 +5,10 @@ use std::collections::HashSet;
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
+/// Maximum wait for another operation on the same stream name, which may be blocked on an object store. The waiting
+/// request occupies one of a few blocking threads.
+pub(crate) const NAME_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The set of stream names that are currently locked.
 #[derive(Default)]
 pub(crate) struct StreamNameLocks {

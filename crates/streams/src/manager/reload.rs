@@ -11,6 +11,7 @@ use super::stream_manager::StreamManager;
 use super::validate::{validate_stream, with_stored_schema};
 use crate::StreamRegistryError;
 use crate::error::{ServiceError, UnusableSettingError};
+use crate::operations::validator::check_stored_validator;
 
 impl StreamManager {
     /// Makes the served streams match the `[[stream]]` sections of `new`, as a restart would. Streams whose declaration
@@ -57,11 +58,12 @@ impl StreamManager {
         }
         let completed = with_stored_schema(self.root(), declared, self.record(name)?.as_ref())?;
         validate_stream(config, completed, &self.journal(), self.lake().store(), declared.may_migrate())?;
-        if config.has_history_guard(name) && self.pending_schema(declared)?.is_some() {
+        let Some(schema) = self.pending_schema(declared)? else { return Ok(()) };
+        if config.has_history_guard(name) {
             let error = UnusableSettingError::MigrationGuarded { name: name.clone() };
             return Err(error.for_key(ConfigKey::stream(name, "migrate")).into());
         }
-        Ok(())
+        check_stored_validator(&self.journal(), name, &schema)
     }
 
     /// The schema to which `migrate = true` must migrate the stream, if it differs.

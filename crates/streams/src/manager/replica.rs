@@ -15,13 +15,13 @@ use streamcast_session::{ServedStream, SessionInboxMessage, load_end_offset};
 use streamcast_shards::ShardCommand;
 
 use super::build::{self, ServedStreamConstructorArgs};
+use super::declared_streams::{definition_config, reconcile_declarations};
 use super::lake_setup::StreamMetadataSummary;
 use super::lifecycle::current_record;
-use super::registry_runtime::{definition_config, reconcile_declarations};
 use super::startup::{StartupFailures, map_in_parallel};
 use super::stream_manager::StreamManager;
 use crate::error::ServiceError;
-use crate::{DesiredStreamState, StreamRegistry, StreamRegistryRecord, read_declarations};
+use crate::{DesiredStreamState, StreamRegistryRecord, read_declarations};
 
 /// Serializes changes of replicas with the application of the log. Holds `true` once a promotion has begun.
 #[derive(Default)]
@@ -182,12 +182,12 @@ impl StreamManager {
         self.on_writer(move |writer| ids.into_iter().for_each(|id| writer.detach(id)))
     }
 
-    /// Recovers all streams after the tables were taken over, loads `registry`, and starts the streams that it does not
+    /// Recovers all streams after the tables were taken over, loads the registry, and starts the streams that it does not
     /// declare. One that cannot be opened is marked as failed.
     ///
     /// # Errors
     /// Fails if the journal or the registry cannot be read.
-    pub fn start_after_takeover(&self, registry: &StreamRegistry) -> Result<(), ServiceError> {
+    pub fn start_after_takeover(&self) -> Result<(), ServiceError> {
         let (config, mut journal) = (self.config(), self.journal());
         let mut records = journal.streams()?;
         records.retain(|record| check_durable_name(&record.name).is_ok());
@@ -195,10 +195,7 @@ impl StreamManager {
         // Starting a stream repeats a recovery that fails here, and reports the error.
         map_in_parallel(&records, |record| current_record(self, record.clone()).is_ok());
         reconcile_declarations(&config, &StartupFailures::default(), &mut journal)?;
-        registry.load(Box::new(journal))?;
-        if registry.is_managed() {
-            self.set_registry(registry);
-        }
+        self.registry.load(Box::new(journal))?;
         let names = records.iter().map(|it| &it.name).chain(config.streams.iter().map(|it| &it.name));
         let names = Vec::from_iter(names.filter(|name| !self.is_managed(name)).collect::<BTreeSet<_>>());
         map_in_parallel(&names, |name| {

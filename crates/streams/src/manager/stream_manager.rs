@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, mpsc};
 use std::time::{Duration, Instant};
 
 use streamcast_config::{BrokerConfig, StreamConfig};
@@ -24,17 +24,17 @@ use streamcast_session::{ServedStream, ServedStreamsSnapshot, SessionInboxMessag
 use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_sys::{BrokerTelemetry, TypeErasedResult};
 
-use super::batch_api::CreateStreamRequest;
 use super::build::{self, ServedStreamConstructorArgs};
 use super::failed::FailedStreams;
 use super::lake_setup::StreamMaintenanceRegistrar;
 use super::name_locks::{StreamNameLockGuard, StreamNameLocks};
-use super::operations::OperationTracker;
+use super::pausing::OperationTracker;
 use super::replica::ReplicaGate;
 use super::throttle::{AdminOperationPermit, AdminOperationThrottle};
 use super::{cleanup, lake_setup};
 use crate::error::ServiceError;
-use crate::{CommitWaiters, ExternalChangeGuard, NewStreamValidator, StreamRegistry};
+use crate::registry::external::ExternalChangeGuard;
+use crate::{CommitWaiters, CreateStreamArgs, StreamRegistry};
 
 /// Size limit and timeout of a page that is read through the reader pool.
 const PAGE_BYTES: usize = 1 << 20;
@@ -46,6 +46,15 @@ const LAST_ROWS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval at which a stopping stream is polled for remaining clients.
 const STOP_POLL: Duration = Duration::from_millis(2);
+
+/// Validator that is stored together with a new stream.
+pub struct NewStreamValidator {
+    /// Source of the CEL expression that inserted rows must satisfy. It has already been compiled successfully.
+    pub source: String,
+    /// Callback that receives the new stream's numeric journal id. It runs once the stream and its row validator (as
+    /// version 1) are durable, before clients can see the stream.
+    pub on_recorded: Box<dyn FnOnce(u32) + Send>,
+}
 
 /// What the streams need to know of the replication log.
 pub trait ReplicationProgress: Send + Sync {
@@ -69,25 +78,24 @@ pub struct StreamManager {
     jobs: JobSender,
     inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
     pub telemetry: Arc<BrokerTelemetry>,
-    readers: ReaderPoolHandle,
+    pub readers: ReaderPoolHandle,
     lake: Arc<TableMaintenanceService>,
     /// Number of streams started in this process.
     started: AtomicU64,
-    /// The registry of streams declared through the control API; set at startup, before those streams are started.
-    registry: OnceLock<StreamRegistry>,
+    /// The declarations of the control API; empty if that is disabled.
+    pub registry: StreamRegistry,
     /// HTTP requests that wait for new rows or for a commit.
-    waiters: OnceLock<CommitWaiters>,
+    pub waiters: CommitWaiters,
     /// Serialises operations per stream name.
     name_locks: StreamNameLocks,
     throttle: AdminOperationThrottle,
     pub(super) operations: OperationTracker,
     pub(super) failed: FailedStreams,
-    /// Set at startup if the broker is replicated.
-    pub replication: OnceLock<Arc<dyn ReplicationProgress>>,
+    pub replication: Option<Arc<dyn ReplicationProgress>>,
     pub(super) replica_gate: ReplicaGate,
     /// The settings with which each stream of the control API was last started, without its schema.
     pub(super) managed_settings: Mutex<HashMap<String, StreamConfig>>,
-    unfinished: Mutex<HashMap<String, CreateStreamRequest>>,
+    unfinished: Mutex<HashMap<String, (CreateStreamArgs, StreamConfig)>>,
 }
 
 impl std::fmt::Debug for StreamManager {
@@ -96,89 +104,82 @@ impl std::fmt::Debug for StreamManager {
     }
 }
 
+/// The running parts of a broker that its streams use.
+#[expect(missing_docs, reason = "the types of the fields describe them")]
+pub struct StreamManagerParts {
+    pub table: Arc<SharedServedStreams>,
+    pub jobs: JobSender,
+    pub inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
+    pub telemetry: Arc<BrokerTelemetry>,
+    pub readers: ReaderPoolHandle,
+    pub lake: Arc<TableMaintenanceService>,
+    pub registry: StreamRegistry,
+    pub waiters: CommitWaiters,
+    /// `None` unless the broker is replicated.
+    pub replication: Option<Arc<dyn ReplicationProgress>>,
+}
+
 impl StreamManager {
-    pub fn new(
-        config: BrokerConfig,
-        table: Arc<SharedServedStreams>,
-        jobs: JobSender,
-        inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
-        telemetry: Arc<BrokerTelemetry>,
-        readers: ReaderPoolHandle,
-        lake: Arc<TableMaintenanceService>,
-    ) -> Self {
-        let started = AtomicU64::new(config.streams.len() as u64);
-        let root = lake.root().to_owned();
-        let throttle = AdminOperationThrottle::new(Arc::clone(&telemetry));
-        let (registry, waiters, name_locks) = (OnceLock::new(), OnceLock::new(), StreamNameLocks::default());
+    /// Takes charge of the streams in `parts.table`, which were started with `config`.
+    #[must_use]
+    pub fn new(config: BrokerConfig, parts: StreamManagerParts) -> Self {
+        let StreamManagerParts { table, jobs, inboxes, telemetry, readers, lake, registry, waiters, replication } =
+            parts;
         Self {
+            started: AtomicU64::new(config.streams.len() as u64),
             config: RwLock::new(Arc::new(config)),
+            root: lake.root().to_owned(),
+            throttle: AdminOperationThrottle::new(Arc::clone(&telemetry)),
+            name_locks: StreamNameLocks::default(),
             operations: OperationTracker::default(),
             failed: FailedStreams::default(),
-            replication: OnceLock::new(),
             replica_gate: ReplicaGate::default(),
             managed_settings: Mutex::default(),
-            root,
+            unfinished: Mutex::default(),
             table,
             jobs,
             inboxes,
             telemetry,
             readers,
             lake,
-            started,
             registry,
             waiters,
-            name_locks,
-            throttle,
-            unfinished: Mutex::default(),
+            replication,
         }
     }
 
-    /// Streams whose creation over HTTP failed after the journal recorded them, by name. A retry of the request, the
+    /// The request and settings of each stream whose creation failed after the journal recorded it. A retry of the request, the
     /// supervisor or the next broker start completes the creation.
-    pub(crate) fn unfinished(&self) -> MutexGuard<'_, HashMap<String, CreateStreamRequest>> {
+    pub(crate) fn unfinished(&self) -> MutexGuard<'_, HashMap<String, (CreateStreamArgs, StreamConfig)>> {
         self.unfinished.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Attaches the control API's stream registry. From then on, the HTTP batch API cannot create or delete the streams
-    /// declared there.
-    pub(crate) fn set_registry(&self, registry: &StreamRegistry) {
-        // Ignore the "already set" error: a broker has one stream registry and attaches it once.
-        let _already_set = self.registry.set(registry.clone());
-    }
-
-    /// Attaches the set of HTTP requests that wait for rows or commits, so that they can be woken when their stream
-    /// stops.
-    pub fn set_waiters(&self, waiters: &CommitWaiters) {
-        // Ignore the "already set" error: a broker has one set of waiting HTTP requests and attaches it once.
-        let _already_set = self.waiters.set(waiters.clone());
     }
 
     /// Ends all long-polling and streaming reads at shutdown.
     pub fn end_watches(&self) {
-        self.waiters.get().into_iter().for_each(CommitWaiters::stop_watches);
+        self.waiters.stop_watches();
     }
 
     /// Fails the HTTP requests whose jobs the stopped writer did not process.
     pub fn fail_pending_requests(&self) {
-        self.waiters.get().into_iter().for_each(CommitWaiters::close);
+        self.waiters.close();
     }
 
     /// Fails the in-process sends that still wait once the HTTP thread has ended.
     pub fn abandon_pending_requests(&self) {
-        self.waiters.get().into_iter().for_each(CommitWaiters::abandon);
+        self.waiters.abandon();
     }
 
     /// Excludes control API operations on `name` until the result is dropped. Call it before locking the name.
     ///
     /// # Errors
     /// Fails if the stream is declared and another change of it is in progress.
-    pub(crate) fn begin_external_change(&self, name: &str) -> Result<Option<ExternalChangeGuard>, ServiceError> {
-        Ok(self.registry.get().map(|registry| registry.begin_external_change(name)).transpose()?)
+    pub(crate) fn begin_external_change(&self, name: &str) -> Result<ExternalChangeGuard<'_>, ServiceError> {
+        Ok(self.registry.begin_external_change(name, self)?)
     }
 
     /// Whether `name` is declared through the control API, served or not.
     pub fn is_managed(&self, name: &str) -> bool {
-        self.registry.get().is_some_and(|registry| registry.declares(name))
+        self.registry.declares(name)
     }
 
     /// Number of streams started in this process, including the configured ones.
@@ -259,6 +260,8 @@ impl StreamManager {
         &self.lake
     }
 
+    /// The queue of the journal writer.
+    #[must_use]
     pub fn jobs(&self) -> &JobSender {
         &self.jobs
     }
@@ -271,9 +274,7 @@ impl StreamManager {
 
     /// Puts a reloaded configuration into effect for the streams that start from now on.
     pub(super) fn replace_config(&self, config: BrokerConfig) {
-        if let Some(registry) = self.registry.get() {
-            registry.set_static_names(config.streams.iter().map(|stream| stream.name.clone()).collect());
-        }
+        self.registry.set_static_names(config.streams.iter().map(|stream| stream.name.clone()).collect());
         *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
     }
 
@@ -378,6 +379,7 @@ impl StreamManager {
             build::served_stream(declared, settings, index, self.inboxes.len(), parts)
         });
         self.failed.clear(&declared.name);
+        self.unfinished().remove(&declared.name);
         self.started.fetch_add(1, Relaxed);
         tracing::info!(stream = declared.name, "stream started");
         served.ok_or_else(|| ServiceError::NotServed { name: declared.name.clone() })
@@ -460,10 +462,10 @@ impl StreamManager {
         self.remove_from_telemetry(stream);
     }
 
-    fn wake_http_readers(&self, stream: &ServedStream) {
-        if let (Some(waiters), Some(journal_id)) = (self.waiters.get(), stream.journal_id) {
+    pub(super) fn wake_http_readers(&self, stream: &ServedStream) {
+        if let Some(journal_id) = stream.journal_id {
             stream.is_stopped.store(true, SeqCst);
-            waiters.wake(journal_id);
+            self.waiters.wake(journal_id);
         }
     }
 

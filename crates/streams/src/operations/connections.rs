@@ -8,10 +8,8 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use streamcast_session::{ConnectionSummary, GlobalConnectionId};
 
-use super::error::not_found;
-use super::online::BrokerAdmin;
-use crate::manager::connections::ShardUnresponsive;
-use crate::{AdminError, AdminErrorKind};
+use super::error::{RejectedOperation, not_found};
+use crate::{HttpBatchApiBackend, ServiceError};
 
 /// Maximum number of connections in one listing.
 const MAX_LISTED_CONNECTIONS: usize = 1_000;
@@ -45,26 +43,14 @@ impl From<ConnectionSummary> for ListedConnection {
     }
 }
 
-/// `disconnect` named a connection that is not open.
-#[derive(Debug, thiserror::Error, miette::Diagnostic)]
-#[error("no open connection has the id {0:?}")]
-#[diagnostic(code(connection_not_found), help("Run `connections` again. A client that reconnects gets a new id."))]
-struct ConnectionNotFound(String);
-
-impl From<ShardUnresponsive> for AdminError {
-    fn from(error: ShardUnresponsive) -> Self {
-        Self::new(AdminErrorKind::Unavailable, &error)
-    }
-}
-
-impl BrokerAdmin {
+impl HttpBatchApiBackend {
     /// Lists the WebSocket connections and event streams of one or all streams.
-    pub(super) fn connections(&self, stream: Option<&str>) -> Result<ConnectionList, AdminError> {
+    pub(super) fn connections(&self, stream: Option<&str>) -> Result<ConnectionList, ServiceError> {
         if let Some(name) = stream.filter(|name| self.manager.find(name).is_none()) {
             self.manager.record(name)?.ok_or_else(|| not_found(name))?;
         }
         let (mut found, websockets) = self.manager.websocket_connections(stream, MAX_LISTED_CONNECTIONS)?;
-        let (mut followers, event_streams) = self.batches.followers.list(stream, MAX_LISTED_CONNECTIONS);
+        let (mut followers, event_streams) = self.followers.list(stream, MAX_LISTED_CONNECTIONS);
         found.append(&mut followers);
         found.sort_by_key(|connection| Reverse(connection.lag));
         let connections = found.into_iter().take(MAX_LISTED_CONNECTIONS).map(ListedConnection::from).collect();
@@ -72,12 +58,12 @@ impl BrokerAdmin {
     }
 
     /// Closes a connection. The audit line of the operation, which follows this one, names the operator.
-    pub(super) fn disconnect(&self, id: String) -> Result<ListedConnection, AdminError> {
+    pub(super) fn disconnect(&self, id: String) -> Result<ListedConnection, ServiceError> {
         let closed = match GlobalConnectionId::parse(&id) {
             Some(id) => self.manager.close_websocket(id)?,
-            None => self.batches.followers.close(&id),
+            None => self.followers.close(&id),
         };
-        let closed = closed.ok_or_else(|| AdminError::new(AdminErrorKind::NotFound, &ConnectionNotFound(id)))?;
+        let closed = closed.ok_or_else(|| RejectedOperation::ConnectionNotFound(id))?;
         tracing::info!(
             target: "audit",
             id = closed.id,

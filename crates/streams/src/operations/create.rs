@@ -1,24 +1,28 @@
 //! The `create` operation.
 
+use std::sync::Arc;
+
 use streamcast_config::StreamConfig;
 use streamcast_journal::{Command, JournalAccess};
 use streamcast_lake::{
     DeclaredTableLayout, MetadataInitOptions, MetadataStore, check_directory_unused, check_published_prefix,
     prepare_new_stream_location,
 };
-use streamcast_proto::{DurableStreamSpec, Schema, check_durable_name, schema_warnings};
+use streamcast_proto::{DurableStreamSpec, Schema, check_new_durable_name, schema_warnings};
 
-use super::dispatch::StreamOperations;
-use super::error::{RejectedOperation, lifecycle_error, not_found};
-use super::report::CreatedStream;
+use super::context::StreamOperations;
+use super::error::{RejectedOperation, not_found};
+use super::report::{CreatedStream, DeclarationSource};
+use super::service::Locking;
 use crate::error::ServiceError;
+use crate::manager::stream_manager::{NewStreamValidator, StreamManager};
 use crate::manager::{build, cleanup};
-use crate::{AdminError, AdminErrorKind, CreateStreamArgs};
+use crate::{CreateStreamArgs, HttpBatchApiBackend};
 
 /// Checks the name, schema and sort order of a new stream, and returns its declaration. Needs no data root, so that an
 /// invalid request leaves none behind.
-pub fn check_request(args: &CreateStreamArgs) -> Result<(StreamConfig, DurableStreamSpec), AdminError> {
-    check_durable_name(&args.stream).map_err(|error| AdminError::new(AdminErrorKind::Invalid, &error))?;
+pub fn check_request(args: &CreateStreamArgs) -> Result<(StreamConfig, DurableStreamSpec), ServiceError> {
+    check_new_durable_name(&args.stream).map_err(RejectedOperation::from)?;
     let mut declared = StreamConfig {
         durable_unspecified: false,
         exactly_once: Some(args.exactly_once),
@@ -38,7 +42,7 @@ pub fn check_request(args: &CreateStreamArgs) -> Result<(StreamConfig, DurableSt
 }
 
 /// The schema, sort order and table location that the configuration requires of a new or restored stream.
-pub(super) fn configured_layout(configured: &StreamConfig) -> Result<DeclaredTableLayout, AdminError> {
+pub(super) fn configured_layout(configured: &StreamConfig) -> Result<DeclaredTableLayout, ServiceError> {
     if !configured.durable && !configured.durable_unspecified {
         return Err(RejectedOperation::ConfiguredLiveOnly(configured.name.clone()).into());
     }
@@ -49,59 +53,148 @@ pub(super) fn configured_layout(configured: &StreamConfig) -> Result<DeclaredTab
     })
 }
 
+/// The answer to a request for a stream whose name is in use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IfExists {
+    /// The request succeeds if it describes the stream, and it may create a stream that is only declared so far.
+    Compare,
+    /// The request fails.
+    Refuse,
+}
+
+impl HttpBatchApiBackend {
+    /// Creates a durable stream and serves it. An existing stream is never changed.
+    ///
+    /// # Errors
+    /// Fails if a setting is invalid, or conflicts with a declaration or an existing stream. After a storage fault the
+    /// stream may exist as a failed stream, which a repeated request or the supervisor completes.
+    pub fn create(
+        self: &Arc<Self>,
+        args: &CreateStreamArgs,
+        if_exists: IfExists,
+    ) -> Result<CreatedStream, ServiceError> {
+        // The name becomes a path as soon as the operation runs.
+        check_new_durable_name(&args.stream).map_err(RejectedOperation::from)?;
+        self.run(args.stream.as_str().into(), Locking::Name, |operations| operations.create(args, if_exists))
+    }
+}
+
 impl<J: JournalAccess> StreamOperations<'_, J> {
-    /// Creates a stream, which a running broker then serves. An identical stream may already exist.
-    pub(super) fn create(&mut self, args: CreateStreamArgs) -> Result<CreatedStream, AdminError> {
-        let (mut declared, spec) = check_request(&args)?;
-        let warnings = args.schema.as_ref().map(schema_warnings).unwrap_or_default();
-        let (name, created) = (args.stream, self.record(&spec.name)?.is_none());
+    pub(super) fn create(
+        &mut self,
+        args: &CreateStreamArgs,
+        if_exists: IfExists,
+    ) -> Result<CreatedStream, ServiceError> {
+        let name = args.stream.as_str();
+        let (declared, spec) = check_request(args)?;
+        if let Some(source) = &args.validator {
+            let schema = build::compile_schema(&declared, true)?.unwrap_or_else(Schema::any_object);
+            self.compile_validator(name, source, &schema)?;
+        }
+        let is_retry = self.finish_creation(name)?.is_some_and(|first| first == *args);
+        if if_exists == IfExists::Refuse && !is_retry && self.is_name_taken(name)? {
+            return Err(RejectedOperation::NameTaken(name.to_owned()).into());
+        }
         if let Some(key) = &args.key {
-            self.check_declared_key(&name, key)?;
+            self.check_declared_key(name, key)?;
         }
-        let is_managed = created && self.check_declarations(&spec, &mut declared)?;
-        match self.manager().filter(|_| created && !is_managed) {
-            Some(manager) => drop(manager.while_stopped(&name, || manager.start_locked(&declared, None))?),
-            None => self.record_stream(&spec, declared.published.as_deref(), created, args.published.is_some())?,
+        let existing = self.record(name)?;
+        match &existing {
+            Some(_) if is_retry => {}
+            Some(record) => self.compare(args, &spec, record.id)?,
+            None => self.create_new(args, declared, &spec)?,
         }
-        if let Some(key) = args.key
-            && self.root.report(&name).map_err(lifecycle_error)?.key != key
-        {
-            self.while_stopped(&name, |this| this.root.set_key(&name, &key).map_err(lifecycle_error))?;
-        }
-        let record = self.record(&name)?.ok_or_else(|| not_found(&name))?;
-        Ok(CreatedStream { name, stream_id: record.stream_id, end_offset: record.end_offset, created, warnings })
+        let record = self.record(name)?.ok_or_else(|| not_found(name))?;
+        Ok(CreatedStream {
+            name: name.to_owned(),
+            stream_id: record.stream_id,
+            end_offset: record.end_offset,
+            created: is_retry || existing.is_none(),
+            warnings: args.schema.as_ref().map(schema_warnings).unwrap_or_default(),
+        })
     }
 
-    /// Fails if the configuration or the control API declares another key, which the next start would store.
-    fn check_declared_key(&self, name: &str, key: &[String]) -> Result<(), AdminError> {
-        let managed = self.declared(name)?.and_then(|it| it.definition.key).map(|key| ("through the control API", key));
-        let configured = || Some(("in the configuration", self.configured(name)?.key.clone()?));
-        let Some((source_name, other)) = managed.or_else(configured).filter(|(_, other)| other != key) else {
-            return Ok(());
+    /// Serves a stream whose creation failed after the journal had recorded it. Returns the request of that creation.
+    fn finish_creation(&self, name: &str) -> Result<Option<CreateStreamArgs>, ServiceError> {
+        let Some(manager) = self.manager() else { return Ok(None) };
+        let Some((request, declared)) = manager.unfinished().get(name).cloned() else { return Ok(None) };
+        manager.start_locked(&declared, None)?;
+        Ok(Some(request))
+    }
+
+    fn is_name_taken(&self, name: &str) -> Result<bool, ServiceError> {
+        let is_in_service =
+            |manager: &StreamManager| manager.table().find(name).is_some() || manager.table().is_reserved(name);
+        Ok(self.manager().is_some_and(is_in_service) || self.record(name)?.is_some() || self.declared(name)?.is_some())
+    }
+
+    /// Fails unless the existing stream has every setting that `args` gives.
+    fn compare(&mut self, args: &CreateStreamArgs, spec: &DurableStreamSpec, stream: u32) -> Result<(), ServiceError> {
+        self.root.journal().check(spec)?;
+        let differs =
+            |setting| Err(RejectedOperation::ExistsDifferently { stream: args.stream.clone(), setting }.into());
+        let declared_key = self.configured(&args.stream).and_then(|configured| configured.key.as_ref());
+        if args.key.as_ref().is_some_and(|key| Some(key) != declared_key)
+            && args.key != Some(self.stored_key(&args.stream)?)
+        {
+            return differs("key");
+        }
+        if args.validator.is_some() && args.validator != self.root.journal().validator_source(stream)? {
+            return differs("validator");
+        }
+        args.published.as_ref().map_or(Ok(()), |published| self.place_tables(&args.stream, published))
+    }
+
+    fn create_new(
+        &mut self,
+        args: &CreateStreamArgs,
+        mut declared: StreamConfig,
+        spec: &DurableStreamSpec,
+    ) -> Result<(), ServiceError> {
+        let name = args.stream.as_str();
+        let is_managed = self.check_declarations(spec, &mut declared)?;
+        let validator = args.validator.clone().map(|source| {
+            let broker = self.broker.cloned();
+            let first = Some(source.clone());
+            let on_recorded =
+                move |stream| broker.iter().for_each(|it| it.install_validator(stream, 1, first.clone(), None));
+            NewStreamValidator { source, on_recorded: Box::new(on_recorded) }
+        });
+        let Some(manager) = self.manager().filter(|_| !is_managed) else {
+            return self.record_stream(args, spec, declared.published.as_deref(), validator);
         };
-        let difference = format!("with the key {other:?}");
-        Err(RejectedOperation::DeclaredDifferently { stream: name.to_owned(), source_name, difference }.into())
+        let start = || manager.start_locked(&declared, validator).map(drop);
+        // A live-only stream of the configuration becomes durable.
+        let started = if manager.find(name).is_some() { manager.while_stopped(name, start) } else { start() };
+        if let Err(error) = &started
+            && manager.find(name).is_none()
+            && !matches!(manager.record(name), Ok(None))
+        {
+            manager.unfinished().insert(name.to_owned(), (args.clone(), declared));
+            manager.mark_failed(name, error);
+        }
+        started
     }
 
     /// Checks a new stream against the configuration and the control API, and adds its configured settings to
     /// `declared`. Returns whether the control API declares it.
-    fn check_declarations(&self, spec: &DurableStreamSpec, declared: &mut StreamConfig) -> Result<bool, AdminError> {
-        let check = |source_name, layout: DeclaredTableLayout| {
+    fn check_declarations(&self, spec: &DurableStreamSpec, declared: &mut StreamConfig) -> Result<bool, ServiceError> {
+        let check = |declared_in, layout: DeclaredTableLayout| {
             let other_location = layout.published.as_ref().zip(declared.published.as_ref()).filter(|(a, b)| a != b);
             let difference = layout.describe_mismatch(&spec.schema_canonical, &spec.sort_by);
             let difference = difference.or(other_location.map(|(location, _)| format!("with --published {location}")));
             difference.map_or(Ok(()), |difference| {
-                Err(RejectedOperation::DeclaredDifferently { stream: spec.name.clone(), source_name, difference })
+                Err(RejectedOperation::DeclaredDifferently { stream: spec.name.clone(), declared_in, difference })
             })
         };
         self.ensure_not_guarded(&spec.name)?;
         if let Some(managed) = self.declared(&spec.name)? {
             let (schema, sort_by) = (managed.definition.schema_value(), managed.definition.sort_by);
-            check("through the control API", DeclaredTableLayout::new(Some(&schema), sort_by, None))?;
+            check(DeclarationSource::ControlApi, DeclaredTableLayout::new(Some(&schema), sort_by, None))?;
             return Ok(true);
         }
         if let Some(configured) = self.configured(&spec.name) {
-            check("in the configuration", configured_layout(configured)?)?;
+            check(DeclarationSource::Configuration, configured_layout(configured)?)?;
             *declared = StreamConfig {
                 durable: true,
                 schema: declared.schema.take(),
@@ -115,42 +208,47 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         Ok(false)
     }
 
-    /// Records a stream in the journal without serving it, or compares it with the existing record. Its table location
-    /// stays open until it is first served, unless `is_location_given`.
+    /// Records a new stream in the journal without serving it. Its table location stays open until it is first served,
+    /// unless `args` gives a location or a key.
     fn record_stream(
         &mut self,
+        args: &CreateStreamArgs,
         spec: &DurableStreamSpec,
         published: Option<&str>,
-        is_new: bool,
-        is_location_given: bool,
-    ) -> Result<(), AdminError> {
-        let (root, name) = (self.root.path().to_owned(), spec.name.as_str());
-        if is_new {
-            let deletions = self.root.journal().deletions_of(name).map_err(lifecycle_error)?;
-            cleanup::vacate_name(&root, self.root.lake().catalog(), &deletions, false)?;
-            cleanup::check_location_free(&root, &deletions, name, published)?;
-            if let Some(published) = published {
-                check_directory_unused(&root, name, published).map_err(ServiceError::from)?;
-            }
-            let options = match is_location_given {
-                true => MetadataInitOptions {
-                    published,
-                    bucket: Some(std::sync::Arc::new(self.root.lake().store().clone())),
-                    ..MetadataInitOptions::default()
-                },
-                false => MetadataInitOptions::default(),
-            };
-            prepare_new_stream_location(&root, name, &options).map_err(ServiceError::from)?;
+        validator: Option<NewStreamValidator>,
+    ) -> Result<(), ServiceError> {
+        let root = self.root.path().to_owned();
+        let name = spec.name.as_str();
+        let deletions = self.root.journal().deletions_of(name)?;
+        cleanup::vacate_name(&root, self.root.lake().catalog(), &deletions, false)?;
+        cleanup::check_location_free(&root, &deletions, name, published)?;
+        if let Some(published) = published {
+            check_directory_unused(&root, name, published)?;
         }
-        self.root.journal_mut().apply(Command::create_stream(spec, None)).map_err(lifecycle_error)?;
-        if let Some(published) = published.filter(|_| is_location_given) {
-            match MetadataStore::read_local(&root, name).map_err(ServiceError::from)? {
-                Some(current) => {
-                    check_published_prefix(&current.metadata, Some(published)).map_err(ServiceError::from)?
-                }
-                None => self.root.set_location(name, published).map_err(lifecycle_error)?,
-            }
+        let mut options = MetadataInitOptions::default();
+        if args.published.is_some() {
+            options.published = published;
+            options.bucket = Some(Arc::new(self.root.lake().store().clone()));
         }
-        Ok(())
+        prepare_new_stream_location(&root, name, &options)?;
+        self.root.journal_mut().apply(Command::create_stream(spec, args.validator.clone()))?;
+        if let Some(validator) = validator {
+            (validator.on_recorded)(self.record(name)?.ok_or_else(|| not_found(name))?.id);
+        }
+        if let Some(published) = &args.published {
+            self.place_tables(name, published)?;
+        }
+        match &args.key {
+            Some(key) if !key.is_empty() => Ok(self.root.set_key(name, key)?),
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives a stream its table location, or checks the one that it has.
+    fn place_tables(&mut self, name: &str, published: &str) -> Result<(), ServiceError> {
+        match MetadataStore::read_local(self.root.path(), name)? {
+            Some(current) => Ok(check_published_prefix(&current.metadata, Some(published))?),
+            None => Ok(self.root.set_location(name, published)?),
+        }
     }
 }

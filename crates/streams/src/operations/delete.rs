@@ -1,31 +1,71 @@
 //! The `delete` operation.
 
+use std::sync::Arc;
+
 use streamcast_journal::{Command, CommandOutcome, DeletedStream, JOURNAL_FILE, JournalAccess, WalResetOutcome};
 use streamcast_lake::{LifecycleError, MetadataError, check_stream_deletable};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::now_us;
 
-use super::dispatch::StreamOperations;
-use super::error::{RejectedOperation, lifecycle_error, not_found};
+use super::context::StreamOperations;
+use super::error::{RejectedOperation, not_found};
 use super::report::DeletedStreamReport;
-use crate::AdminError;
+use super::service::{Locking, StreamRef};
 use crate::error::ServiceError;
 use crate::manager::cleanup;
 use crate::manager::probe::{OPEN_PROBE_TIMEOUT, check_responsive};
+use crate::{HttpBatchApiBackend, StreamRegistryRecord};
+
+/// The treatment of a stream that is declared through the control API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IfDeclared {
+    /// The declaration is deleted with the stream.
+    Delete,
+    /// The request fails.
+    Refuse,
+}
+
+impl HttpBatchApiBackend {
+    /// Deletes a stream in any state, and removes its storage in the background. Calls `on_recorded` as soon as the
+    /// deletion is durable, and then waits for running work on the stream's files.
+    ///
+    /// # Errors
+    /// Fails if the configuration names the stream, or another data root owns its tables.
+    pub fn delete(
+        self: &Arc<Self>,
+        stream: StreamRef<'_>,
+        if_declared: IfDeclared,
+        on_recorded: impl FnOnce(),
+    ) -> Result<DeletedStreamReport, ServiceError> {
+        self.run(stream, Locking::Deletion, |operations| operations.delete(stream.name, if_declared, on_recorded))
+    }
+}
 
 impl<J: JournalAccess> StreamOperations<'_, J> {
-    /// Deletes a stream in any state. A running broker removes its storage in the background; without one, it is
-    /// removed before this returns.
-    pub(super) fn delete(&mut self, name: &str) -> Result<DeletedStreamReport, AdminError> {
+    /// Without a broker, the stream's storage is removed before this returns.
+    pub(super) fn delete(
+        &mut self,
+        name: &str,
+        if_declared: IfDeclared,
+        on_recorded: impl FnOnce(),
+    ) -> Result<DeletedStreamReport, ServiceError> {
         if self.configured(name).is_some() {
             return Err(RejectedOperation::Configured(name.to_owned()).into());
         }
         self.ensure_not_guarded(name)?;
-        let Some(record) = self.record(name)? else {
+        let record = self.record(name)?;
+        // Without [registry], a declaration that is not bound to this stream has no effect.
+        let is_in_effect = |declared: StreamRegistryRecord| {
+            self.config.registry.is_some() || declared.stream_id.as_ref() == record.as_ref().map(|it| &it.stream_id)
+        };
+        if if_declared == IfDeclared::Refuse && self.declared(name)?.is_some_and(is_in_effect) {
+            return Err(RejectedOperation::Declared(name.to_owned()).into());
+        }
+        let Some(record) = record else {
             // A stream that is declared through the control API does not exist until it is first served.
             let journal = self.root.journal_mut();
-            journal.declaration(name).map_err(lifecycle_error)?.ok_or_else(|| not_found(name))?;
-            journal.apply(Command::RemoveDeclaration { name: name.to_owned() }).map_err(lifecycle_error)?;
+            journal.declaration(name)?.ok_or_else(|| not_found(name))?;
+            journal.apply(Command::RemoveDeclaration { name: name.to_owned() })?;
             return Ok(DeletedStreamReport { name: name.to_owned(), stream_id: None, warnings: Vec::new() });
         };
         let lake = self.root.lake();
@@ -48,12 +88,15 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         let deleted = cleanup::tombstone(record.id, &record.stream_id, name);
         match self.broker {
             Some(broker) => {
-                let delete = || broker.manager.delete_locked(&deleted, || broker.batches.record_deletion(&deleted));
-                broker.manager.then_resume(name, delete)?;
-                broker.batches.purge_in_background(deleted);
+                let recorded = || {
+                    broker.record_deletion(&deleted);
+                    on_recorded();
+                };
+                broker.manager.then_resume(name, || broker.manager.delete_locked(&deleted, recorded))?;
+                broker.purge_in_background(deleted);
             }
             None => {
-                self.root.journal_mut().apply(Command::DeleteStream(deleted.clone())).map_err(lifecycle_error)?;
+                self.root.journal_mut().apply(Command::DeleteStream(deleted.clone()))?;
                 if let Err(error) = self.purge(&deleted) {
                     warnings.push(format!("the next broker start removes the remaining storage: {}", error.coded()));
                 }

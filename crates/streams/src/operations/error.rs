@@ -1,26 +1,59 @@
 //! Errors that admin operations detect themselves, and the classification of all their errors.
 
 use streamcast_journal::JournalError;
-use streamcast_lake::{LifecycleError, MaintenanceError};
+use streamcast_lake::{BackupError, LifecycleError, MaintenanceError, MetadataError};
+use streamcast_proto::StreamNameError;
 
+use super::report::DeclarationSource;
 use crate::error::ServiceError;
-use crate::{AdminError, AdminErrorKind, BatchApiError, ErrorKind, StreamRegistryError};
+use crate::{AdminError, AdminErrorKind, ErrorKind, StreamRegistryError};
 
 /// A request that an admin operation rejects before changing anything.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
-pub(super) enum RejectedOperation {
+#[expect(missing_docs, reason = "the message of each variant describes it")]
+pub enum RejectedOperation {
+    #[error(transparent)]
+    #[diagnostic(transparent)]
+    InvalidName(#[from] StreamNameError),
+    #[error("stream {0:?} already exists")]
+    #[diagnostic(code(stream_name_taken))]
+    NameTaken(String),
+    #[error("stream {stream:?} already exists with another {setting}")]
+    #[diagnostic(
+        code(stream_differs),
+        help("`create` never changes a stream. Use `alter` to change its key or validator.")
+    )]
+    ExistsDifferently { stream: String, setting: &'static str },
+    #[error("the validator of stream {stream:?} uses the column {column:?}, which the schema does not have")]
+    #[diagnostic(
+        code(validator_unknown_column),
+        help("Correct the validator. Before a migration, change it with `alter`.")
+    )]
+    ValidatorColumn { stream: String, column: String },
+    #[error("the schema lacks the column {column:?}, which a recent migration added to stream {stream:?}")]
+    #[diagnostic(
+        code(migration_outdated),
+        help("Start from the current schema, which `show` prints. To remove the column, name it in --drop.")
+    )]
+    OutdatedSchema { stream: String, column: String },
+    #[error("stream {0:?} is declared through the control API")]
+    #[diagnostic(code(stream_is_declared), help("Delete it with the `delete` command."))]
+    Declared(String),
+    #[error("no open connection has the id {0:?}")]
+    #[diagnostic(code(connection_not_found), help("Run `connections` again. A client that reconnects gets a new id."))]
+    ConnectionNotFound(String),
+    #[error("the stream has no publisher {0:?}")]
+    #[diagnostic(code(publisher_not_found), help("`publishers STREAM` lists the ids that have stored rows."))]
+    PublisherNotFound(String),
     #[error("sort column `{column}` {reason}")]
     #[diagnostic(code(invalid_option))]
     InvalidSortColumn { column: String, reason: String },
     #[error("a retention limit must be positive")]
     #[diagnostic(code(invalid_option))]
     InvalidRetention,
-    #[error("stream {stream:?} is declared {source_name} {difference}")]
-    #[diagnostic(
-        code(create_conflicts_with_declaration),
-        help("Create the stream as declared, or under another name.")
-    )]
-    DeclaredDifferently { stream: String, source_name: &'static str, difference: String },
+    #[error("stream {stream:?} is declared {declared_in} {difference}")]
+    #[diagnostic(code(create_conflicts_with_declaration), help("Change the declaration, or follow it."))]
+    DeclaredDifferently { stream: String, declared_in: DeclarationSource, difference: String },
     #[error("stream {0:?} is declared as not durable in the configuration")]
     #[diagnostic(code(stream_configured_live_only), help("Set `durable = true` for the stream in the configuration."))]
     ConfiguredLiveOnly(String),
@@ -50,41 +83,70 @@ pub(super) enum RejectedOperation {
     NeedsBroker,
 }
 
-impl From<RejectedOperation> for AdminError {
-    fn from(error: RejectedOperation) -> Self {
-        use RejectedOperation::{BrokerUnavailable, NeedsBroker, NotLeader};
-        let is_temporary = matches!(error, BrokerUnavailable | NeedsBroker | NotLeader);
-        Self::new(if is_temporary { AdminErrorKind::Unavailable } else { AdminErrorKind::Invalid }, &error)
-    }
+/// The error for a stream that the data root does not have.
+pub(super) fn not_found(stream: &str) -> ServiceError {
+    LifecycleError::StreamNotFound { stream: stream.to_owned() }.into()
 }
 
 impl From<ServiceError> for AdminError {
     fn from(error: ServiceError) -> Self {
-        let kind = match error {
-            ServiceError::Lifecycle(error) => return lifecycle_error(error),
-            ServiceError::Journal(error) => return lifecycle_error(error),
-            ServiceError::Schema { .. }
-            | ServiceError::Table { .. }
-            | ServiceError::InvalidKey { .. }
-            | ServiceError::ReservedName { .. }
-            | ServiceError::ForeignStream { .. }
-            | ServiceError::ForeignTables { .. }
-            | ServiceError::HasLog { .. } => AdminErrorKind::Invalid,
-            ServiceError::Registry(StreamRegistryError::OperationPending { .. })
-            | ServiceError::WriterStopped
-            | ServiceError::DirectoryUnresponsive { .. }
-            | ServiceError::NotServed { .. }
-            | ServiceError::Busy { .. } => AdminErrorKind::Unavailable,
-            _ => AdminErrorKind::Storage,
+        let kind = kind_of(&error);
+        let ServiceError::Entries(error) = error else { return Self::new(kind, &error) };
+        // A validation error names the first rejected row.
+        let first = error.details.as_ref().map(|details| &details["failures"][0]);
+        let message = match first.and_then(|first| Some((first["index"].as_u64()?, first["reason"].as_str()?))) {
+            Some((index, reason)) => format!("row {} of the chunk is invalid: {reason}", index + 1),
+            None => error.message.clone(),
         };
-        Self::new(kind, &error)
+        Self { kind, code: Some(error.code.to_owned()), message, help: None }
     }
 }
 
-/// Classifies an error of a lifecycle operation or of the journal.
+/// Converts an error of a lifecycle operation that was run outside the service.
 pub fn lifecycle_error(error: impl Into<LifecycleError>) -> AdminError {
-    let error = error.into();
-    let kind = match &error {
+    ServiceError::Lifecycle(error.into()).into()
+}
+
+pub(super) fn kind_of(error: &ServiceError) -> AdminErrorKind {
+    use RejectedOperation::{BrokerUnavailable, ConnectionNotFound, NeedsBroker, NotLeader, PublisherNotFound};
+    match error {
+        ServiceError::Lifecycle(error) => kind_of_lifecycle(error),
+        ServiceError::Backup(BackupError::Lifecycle(error)) => kind_of_lifecycle(error),
+        ServiceError::Entries(error) => match error.kind {
+            ErrorKind::Invalid => AdminErrorKind::Invalid,
+            ErrorKind::NotFound | ErrorKind::Gone => AdminErrorKind::NotFound,
+            ErrorKind::Busy | ErrorKind::Unavailable => AdminErrorKind::Unavailable,
+            _ => AdminErrorKind::Failed,
+        },
+        ServiceError::Rejected(BrokerUnavailable | NeedsBroker | NotLeader)
+        | ServiceError::Backup(BackupError::Cancelled)
+        | ServiceError::Registry(StreamRegistryError::OperationPending { .. })
+        | ServiceError::WriterStopped
+        | ServiceError::DirectoryUnresponsive { .. }
+        | ServiceError::ShardUnresponsive(_)
+        | ServiceError::NotServed { .. }
+        | ServiceError::Busy { .. } => AdminErrorKind::Unavailable,
+        ServiceError::Rejected(ConnectionNotFound(_) | PublisherNotFound(_))
+        | ServiceError::Backup(BackupError::StreamNotInBackup { .. }) => AdminErrorKind::NotFound,
+        ServiceError::Rejected(_)
+        | ServiceError::Backup(
+            BackupError::DirectoryUnusable { .. } | BackupError::StreamExists { .. } | BackupError::InsideBackup { .. },
+        )
+        | ServiceError::Journal(JournalError::InvalidName(_) | JournalError::DeclarationMismatch { .. })
+        | ServiceError::Lake(MetadataError::InvalidPrefix { .. } | MetadataError::PathOccupied { .. })
+        | ServiceError::Schema { .. }
+        | ServiceError::Table { .. }
+        | ServiceError::InvalidKey { .. }
+        | ServiceError::ReservedName { .. }
+        | ServiceError::ForeignStream { .. }
+        | ServiceError::ForeignTables { .. }
+        | ServiceError::HasLog { .. } => AdminErrorKind::Invalid,
+        _ => AdminErrorKind::Storage,
+    }
+}
+
+fn kind_of_lifecycle(error: &LifecycleError) -> AdminErrorKind {
+    match error {
         LifecycleError::StreamNotFound { .. } => AdminErrorKind::NotFound,
         LifecycleError::RowCountMismatch { .. }
         | LifecycleError::TaskFailed { .. }
@@ -102,32 +164,11 @@ pub fn lifecycle_error(error: impl Into<LifecycleError>) -> AdminError {
         | LifecycleError::DeclarationMismatch { .. }
         | LifecycleError::BufferReplicaFound { .. }
         | LifecycleError::UnpublishedBuffer { .. }
+        | LifecycleError::Metadata(MetadataError::InvalidPrefix { .. })
         | LifecycleError::SkipExceedsInput { .. }
         | LifecycleError::Journal(JournalError::InvalidName(_) | JournalError::DeclarationMismatch { .. }) => {
             AdminErrorKind::Invalid
         }
         _ => AdminErrorKind::Storage,
-    };
-    AdminError::new(kind, &error)
-}
-
-/// The error for a stream that the data root does not have.
-pub(super) fn not_found(stream: &str) -> AdminError {
-    lifecycle_error(LifecycleError::StreamNotFound { stream: stream.to_owned() })
-}
-
-/// Converts an error of the batch API's insert path. A validation error names the first rejected row.
-pub(super) fn insert_error(error: BatchApiError) -> AdminError {
-    let kind = match error.kind {
-        ErrorKind::NotFound | ErrorKind::Gone => AdminErrorKind::NotFound,
-        ErrorKind::Busy | ErrorKind::Unavailable => AdminErrorKind::Unavailable,
-        _ => AdminErrorKind::Failed,
-    };
-    let first = error.details.as_ref().map(|details| &details["failures"][0]);
-    let reason = first.and_then(|first| Some((first["index"].as_u64()?, first["reason"].as_str()?)));
-    let message = match reason {
-        Some((index, reason)) => format!("row {} of the chunk is invalid: {reason}", index + 1),
-        None => error.message.clone(),
-    };
-    AdminError { kind, code: Some(error.code.to_owned()), message, help: None }
+    }
 }

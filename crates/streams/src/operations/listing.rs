@@ -9,11 +9,11 @@ use streamcast_journal::JournalAccess;
 use streamcast_lake::{LogStatusReport, MetadataStore};
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, json};
 
-use super::dispatch::{StreamOperations, declarations};
-use super::error::{lifecycle_error, not_found};
+use super::context::{StreamOperations, declarations};
+use super::error::not_found;
 use super::report::{DeclarationSource, LogDetails, LogFiles, StreamDetails, StreamState, StreamSummary};
 use crate::manager::stream_manager::StreamManager;
-use crate::{AdminError, DesiredStreamState, StreamRegistryRecord};
+use crate::{DesiredStreamState, ServiceError, StreamRegistryRecord};
 
 /// Everything that mentions one stream name.
 #[derive(Default)]
@@ -30,13 +30,13 @@ pub(super) fn list(
     journal: &impl JournalAccess,
     manager: Option<&StreamManager>,
     only: Option<&str>,
-) -> Result<Vec<StreamSummary>, AdminError> {
+) -> Result<Vec<StreamSummary>, ServiceError> {
     let records = match only {
         Some(name) => journal.record(name).map(Vec::from_iter),
         None => journal.streams(),
     };
     let mut found: BTreeMap<String, StreamSources<'_>> = BTreeMap::new();
-    for record in records.map_err(lifecycle_error)? {
+    for record in records? {
         let name = record.name.clone();
         found.entry(name).or_default().record = Some(record);
     }
@@ -103,14 +103,14 @@ fn summarise(root: &Path, manager: Option<&StreamManager>, name: String, sources
 
 impl<J: JournalAccess> StreamOperations<'_, J> {
     /// Reports one stream. The storage details are empty if it has no log or cannot be opened.
-    pub(super) fn show(&self, name: &str) -> Result<StreamDetails, AdminError> {
+    pub(super) fn show(&self, name: &str) -> Result<StreamDetails, ServiceError> {
         let mut listed = list(self.config, self.root.journal(), self.manager(), Some(name))?;
         let summary = listed.pop().ok_or_else(|| not_found(name))?;
         let served = self.manager().and_then(|manager| manager.find(name)).filter(|served| served.durable());
         let validator = self.record(name)?.map(|record| self.root.journal().validator_source(record.id));
         let mut details = StreamDetails {
             summary,
-            validator: validator.transpose().map_err(lifecycle_error)?.flatten(),
+            validator: validator.transpose()?.flatten(),
             key: Vec::new(),
             retention_us: None,
             retention_bytes: None,
@@ -124,7 +124,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         if details.summary.stream_id.is_none() || details.summary.error.is_some() && self.broker.is_some() {
             return Ok(details);
         }
-        let report = self.root.report(name).map_err(lifecycle_error)?;
+        let report = self.root.report(name)?;
         (details.retention_us, details.retention_bytes) = (report.retention.max_age_us, report.retention.max_bytes);
         (details.unsealed_rows, details.unpublished_rows) = (report.unsealed_rows, report.unpublished_rows);
         (details.key, details.pending_floor) = (report.key, report.pending_floor);

@@ -5,10 +5,9 @@
 use serde::{Deserialize, Serialize};
 use streamcast_journal::{Command, JournalAccess, PublisherMarkRecord};
 
-use super::dispatch::StreamOperations;
-use super::error::not_found;
+use super::context::StreamOperations;
+use super::error::{RejectedOperation, not_found};
 use crate::error::ServiceError;
-use crate::{AdminError, AdminErrorKind};
 
 /// Maximum number of publisher ids in one page.
 const PAGE_SIZE: u32 = 1_000;
@@ -36,28 +35,22 @@ impl From<PublisherMarkRecord> for ListedPublisher {
     }
 }
 
-/// `release_publisher` named a publisher id that has stored no row.
-#[derive(Debug, thiserror::Error, miette::Diagnostic)]
-#[error("the stream has no publisher {0:?}")]
-#[diagnostic(code(publisher_not_found), help("`publishers STREAM` lists the ids that have stored rows."))]
-struct PublisherNotFound(String);
-
 impl<J: JournalAccess> StreamOperations<'_, J> {
-    pub(super) fn publishers(&self, name: &str, from: &str) -> Result<PublisherList, AdminError> {
+    pub(super) fn publishers(&self, name: &str, from: &str) -> Result<PublisherList, ServiceError> {
         let stream = self.record(name)?.ok_or_else(|| not_found(name))?.id;
-        let marks = self.root.journal().publishers(stream, from, PAGE_SIZE + 1).map_err(ServiceError::from)?;
+        let marks = self.root.journal().publishers(stream, from, PAGE_SIZE + 1)?;
         let mut marks = marks.into_iter();
         let publishers = marks.by_ref().take(PAGE_SIZE as usize).map(ListedPublisher::from).collect();
         Ok(PublisherList { publishers, next: marks.next().map(|mark| mark.publisher) })
     }
 
-    pub(super) fn release_publisher(&mut self, name: &str, publisher: String) -> Result<ListedPublisher, AdminError> {
+    pub(super) fn release_publisher(&mut self, name: &str, publisher: String) -> Result<ListedPublisher, ServiceError> {
         let stream = self.record(name)?.ok_or_else(|| not_found(name))?.id;
-        let mut marks = self.root.journal().publishers(stream, &publisher, 1).map_err(ServiceError::from)?;
+        let mut marks = self.root.journal().publishers(stream, &publisher, 1)?;
         let Some(mark) = marks.pop_if(|mark| mark.publisher == publisher) else {
-            return Err(AdminError::new(AdminErrorKind::NotFound, &PublisherNotFound(publisher)));
+            return Err(RejectedOperation::PublisherNotFound(publisher).into());
         };
-        self.root.journal_mut().apply(Command::ReleasePublisher { stream, publisher }).map_err(ServiceError::from)?;
+        self.root.journal_mut().apply(Command::ReleasePublisher { stream, publisher })?;
         tracing::info!(target: "audit", stream = name, publisher = mark.publisher, owner = mark.owner, "publisher id released");
         Ok(mark.into())
     }

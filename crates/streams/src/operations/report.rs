@@ -54,6 +54,15 @@ pub enum DeclarationSource {
     ControlApi,
 }
 
+impl fmt::Display for DeclarationSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Configuration => "in the configuration",
+            Self::ControlApi => "through the control API",
+        })
+    }
+}
+
 /// One stream in a listing. The id, offsets and creation time are absent if the journal does not have the stream.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StreamSummary {
@@ -137,7 +146,7 @@ pub struct CreatedStream {
     pub warnings: Vec<String>,
 }
 
-/// Result of `migrate` and `revive`: the log that now accepts rows.
+/// Result of `revive`: the log that now accepts rows.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LiveLogChange {
     pub name: String,
@@ -148,6 +157,28 @@ pub struct LiveLogChange {
     /// URI of the log's Iceberg table.
     pub table: String,
     pub warnings: Vec<String>,
+}
+
+/// Result of `migrate`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MigratedStream {
+    /// After a dry run, this is the unchanged log.
+    #[serde(flatten)]
+    pub log: LiveLogChange,
+    /// The ways in which the new schema rejects rows that the previous one accepted.
+    pub rejects: Vec<String>,
+    /// Number of publishers that were connected.
+    pub publishers: u64,
+}
+
+/// Result of `alter`: the settings in effect.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AlteredStream {
+    pub name: String,
+    pub key: Vec<String>,
+    pub validator: Option<String>,
+    /// The version that the request gave the validator; `None` if it left the validator as it was.
+    pub validator_version: Option<u64>,
 }
 
 /// Result of `retain`: the limits in effect.

@@ -40,14 +40,9 @@ pub enum AdminRequest {
     /// Creates a durable stream. Succeeds without a change if an identical one exists.
     Create(CreateStreamArgs),
     /// Changes a stream's schema or sort order.
-    Migrate {
-        /// Stream name.
-        stream: String,
-        /// The new JSON Schema of a row.
-        schema: Value,
-        /// The new sort columns; `None` keeps the current ones.
-        sort_by: Option<Vec<String>>,
-    },
+    Migrate(MigrateArgs),
+    /// Changes a stream's key or validator.
+    Alter(AlterArgs),
     /// Sets or previews a stream's retention.
     Retain(RetentionArgs),
     /// Publishes all rows of a stream to its table.
@@ -136,14 +131,49 @@ pub struct CreateStreamArgs {
     /// Sort columns of the table.
     #[serde(default)]
     pub sort_by: Vec<String>,
-    /// Key columns for `snapshot=latest`. If given, they also replace the key of an existing stream.
+    /// Key columns for `snapshot=latest`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<Vec<String>>,
+    /// A CEL expression that every row must satisfy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub validator: Option<String>,
     /// Whether publishers may use ids and sequence numbers.
     #[serde(default)]
     pub exactly_once: bool,
     /// URI prefix of the stream's tables; `None` uses the broker's configuration.
     pub published: Option<String>,
+}
+
+/// Body of the `migrate` operation.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MigrateArgs {
+    /// Stream name.
+    pub stream: String,
+    /// The new JSON Schema of a row.
+    pub schema: Value,
+    /// The new sort columns; `None` keeps the current ones.
+    pub sort_by: Option<Vec<String>>,
+    /// Recently added columns that `schema` lacks on purpose.
+    #[serde(default)]
+    pub drop: Vec<String>,
+    /// Only checks the migration, and reports which rows it would reject.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Body of the `alter` operation. A setting that is absent stays as it is.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AlterArgs {
+    /// Stream name.
+    pub stream: String,
+    /// The new key columns; an empty list removes the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<Vec<String>>,
+    /// The new validator; `null` removes it.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub validator: Option<Option<String>>,
 }
 
 /// Body of the `retain` operation. A limit that is absent stays as it is, and `null` removes it.
@@ -265,7 +295,8 @@ impl AdminRequest {
             | Self::Publishers { stream, .. }
             | Self::ReleasePublisher { stream, .. }
             | Self::Create(CreateStreamArgs { stream, .. })
-            | Self::Migrate { stream, .. }
+            | Self::Migrate(MigrateArgs { stream, .. })
+            | Self::Alter(AlterArgs { stream, .. })
             | Self::Retain(RetentionArgs { stream, .. })
             | Self::Flush { stream, .. }
             | Self::Append { stream, .. }

@@ -3,22 +3,21 @@
 use streamcast_journal::JournalAccess;
 use streamcast_lake::{DeclaredTableLayout, LifecycleError, RestoreOptions, RestoreOutcome};
 
+use super::context::StreamOperations;
 use super::create::configured_layout;
-use super::dispatch::StreamOperations;
-use super::error::lifecycle_error;
 use super::report::RestoredStream;
 use crate::manager::placement::check_restore_source;
-use crate::{AdminError, RestoreStreamArgs};
+use crate::{RestoreStreamArgs, ServiceError};
 
 impl<J: JournalAccess> StreamOperations<'_, J> {
     /// Restores a stream from its published tables. A running broker then serves it.
-    pub(super) fn restore(&mut self, args: &RestoreStreamArgs) -> Result<RestoredStream, AdminError> {
+    pub(super) fn restore(&mut self, args: &RestoreStreamArgs) -> Result<RestoredStream, ServiceError> {
         check_restore_source(self.config, &args.published)?;
         let name = args.stream.as_str();
         // Do not disconnect the clients of a stream that the restore would refuse to replace.
         let is_served = self.manager().is_some_and(|manager| manager.find(name).is_some());
         if is_served && self.record(name)?.is_some_and(|record| record.end_offset > record.first_offset) {
-            return Err(lifecycle_error(LifecycleError::StreamExists { stream: name.to_owned() }));
+            return Err(ServiceError::from(LifecycleError::StreamExists { stream: name.to_owned() }));
         }
         let options = RestoreOptions {
             stream: name,
@@ -31,7 +30,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             declared: &self.required_layout(name)?,
         };
         let outcome = self.while_stopped(name, |this| {
-            let outcome = this.root.restore(&options).map_err(lifecycle_error);
+            let outcome = this.root.restore(&options).map_err(ServiceError::from);
             // Do this even if the restore failed: an earlier, interrupted one may have completed every other step.
             let adopted = this.adopt_restored(name);
             outcome.and_then(|outcome| adopted.map(|()| outcome))
@@ -41,7 +40,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
 
     /// The schema, sort order and table location that the stream is declared with. They are checked first, so that a
     /// restore that could not be served does not fence the broker that owns the tables.
-    pub(super) fn required_layout(&self, name: &str) -> Result<DeclaredTableLayout, AdminError> {
+    pub(super) fn required_layout(&self, name: &str) -> Result<DeclaredTableLayout, ServiceError> {
         // Ignore a declaration with a pending operation: an unfinished migration may already have changed the tables.
         if let Some(declared) = self.declared(name)?.filter(|it| it.stream_id.is_none() || it.pending.is_none()) {
             let definition = declared.definition;
@@ -53,13 +52,13 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
     }
 
     /// Updates the control API's declaration and the batch API's state for a stream that was restored.
-    pub(super) fn adopt_restored(&mut self, name: &str) -> Result<(), AdminError> {
+    pub(super) fn adopt_restored(&mut self, name: &str) -> Result<(), ServiceError> {
         let Some(record) = self.root.restored_record(name) else { return Ok(()) };
         if self.declared(name)?.is_some_and(|declared| declared.pending.is_none()) {
             self.update_declaration(name)?;
         }
         if let Some(broker) = self.broker {
-            broker.batches.reload_stream(&record, self.root.journal().recorded().map_err(lifecycle_error)?);
+            broker.reload_stream(&record, self.root.journal().recorded()?);
         }
         Ok(())
     }

@@ -5,12 +5,14 @@ use streamcast_proto::DiagnosticDisplayExt as _;
 use super::error::StreamRegistryError;
 use super::handle::StreamRegistry;
 use super::record::StreamChangeStatus;
+use super::runtime::StreamLifecycleController;
 use super::worker;
 
 /// Excludes control operations on one stream. When dropped, it reloads the stream's declaration from the journal, and
 /// starts or stops the stream as declared. Drop it only after the lock on the stream's name.
 #[must_use]
-pub struct ExternalChangeGuard {
+pub(crate) struct ExternalChangeGuard<'a> {
+    runtime: &'a dyn StreamLifecycleController,
     registry: StreamRegistry,
     name: String,
 }
@@ -21,7 +23,11 @@ impl StreamRegistry {
     ///
     /// # Errors
     /// [`StreamRegistryError::OperationPending`] if another change of a declared stream is queued or running.
-    pub fn begin_external_change(&self, name: &str) -> Result<ExternalChangeGuard, StreamRegistryError> {
+    pub(crate) fn begin_external_change<'a>(
+        &self,
+        name: &str,
+        runtime: &'a dyn StreamLifecycleController,
+    ) -> Result<ExternalChangeGuard<'a>, StreamRegistryError> {
         // A request holds the store lock from its validation until it is visible in `state`.
         let _store = self.0.store();
         let mut state = self.0.state();
@@ -31,28 +37,30 @@ impl StreamRegistry {
             return Err(StreamRegistryError::OperationPending { name: name.to_owned() });
         }
         state.external_changes.push(name.to_owned());
-        Ok(ExternalChangeGuard { registry: self.clone(), name: name.to_owned() })
+        Ok(ExternalChangeGuard { runtime, registry: self.clone(), name: name.to_owned() })
     }
 }
 
-impl ExternalChangeGuard {
+impl ExternalChangeGuard<'_> {
     fn reload(&self) -> Result<(), StreamRegistryError> {
         let inner = &self.registry.0;
         let Some(store) = inner.store().filter(|_| self.registry.declares(&self.name)) else { return Ok(()) };
         let stored = store.declaration(&self.name)?;
         inner.state().reload(&self.name, stored.clone());
         drop(store);
-        let Some(runtime) = inner.runtime.get() else { return Ok(()) };
+        if !inner.queue().open {
+            return Ok(());
+        }
         match stored {
-            Some(record) if record.pending.is_none() => worker::settle(inner, &**runtime, record),
+            Some(record) if record.pending.is_none() => worker::settle(inner, self.runtime, record),
             Some(_) => {}
-            None => runtime.release_unless_served(&self.name),
+            None => self.runtime.release_unless_served(&self.name),
         }
         Ok(())
     }
 }
 
-impl Drop for ExternalChangeGuard {
+impl Drop for ExternalChangeGuard<'_> {
     fn drop(&mut self) {
         if let Err(error) = self.reload() {
             tracing::error!(stream = self.name, error = %error.coded(), "cannot reload the stream's declaration");

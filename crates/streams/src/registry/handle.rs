@@ -68,8 +68,6 @@ pub(super) struct StreamRegistryInner {
     pub(super) queue: Mutex<StreamChangeQueue>,
     pub(super) queued: Condvar,
     pub(super) in_flight: AtomicUsize,
-    /// Interface to the broker for starting and stopping streams. Set once startup recovery has finished.
-    pub(super) runtime: OnceLock<Arc<dyn StreamLifecycleController>>,
 }
 
 /// Work queue and lifecycle flags of the registry's worker thread.
@@ -142,7 +140,6 @@ impl StreamRegistry {
             queue: Mutex::new(queue),
             queued: Condvar::new(),
             in_flight: AtomicUsize::new(0),
-            runtime: OnceLock::new(),
         }))
     }
 
@@ -185,14 +182,12 @@ impl StreamRegistry {
     ///
     /// # Errors
     /// Fails if the worker thread cannot be started.
-    pub fn recover<Guard>(
+    pub(crate) fn recover<Guard>(
         &self,
         runtime: Arc<dyn StreamLifecycleController>,
         init_thread: impl FnOnce() -> Guard + Send + 'static,
     ) -> Result<(), StreamRegistryError> {
         super::worker::recover(&self.0, &runtime);
-        // `recover` is called only once, so the `runtime` cell cannot already be set.
-        let _already_set = self.0.runtime.set(Arc::clone(&runtime));
         super::worker::start(self.0.clone(), runtime, init_thread)
     }
 
@@ -321,17 +316,18 @@ impl StreamRegistry {
     }
 
     /// Validates a mutation, stores it durably with its receipt and queues it for the worker. Blocks on the disk. An
-    /// accepted mutation runs even if the client disconnects.
+    /// accepted mutation runs even if the client disconnects. `runtime` checks it against the data root.
     ///
     /// # Errors
     /// The error of the first check that fails.
-    pub fn mutate(
+    pub(crate) fn mutate(
         &self,
         request: IdempotentStreamChangeRequest<'_>,
+        runtime: Option<&dyn StreamLifecycleController>,
     ) -> Result<StoredIdempotentResponse, ControlApiError> {
         let deadline = Instant::now() + PENDING_WAIT_TIMEOUT;
         loop {
-            match self.try_mutate(request) {
+            match self.try_mutate(request, runtime) {
                 // An earlier change to this stream is still pending. Most finish quickly, so wait briefly and retry
                 // instead of returning the error to the client.
                 Err(ControlApiError::TransitionPending)
@@ -347,6 +343,7 @@ impl StreamRegistry {
     fn try_mutate(
         &self,
         request: IdempotentStreamChangeRequest<'_>,
+        runtime: Option<&dyn StreamLifecycleController>,
     ) -> Result<StoredIdempotentResponse, ControlApiError> {
         let inner = &*self.0;
         if inner.queue().closing {
@@ -388,8 +385,8 @@ impl StreamRegistry {
         };
         // When a stream is first declared through the control API, lock its name until the declaration is stored.
         // Otherwise the batch API could create or delete a stream of that name after the check below.
-        let _reserved = inner.runtime.get().filter(|_| is_first).map(|runtime| runtime.reserve(name)).transpose()?;
-        inner.check(&accepted)?;
+        let _reserved = runtime.filter(|_| is_first).map(|runtime| runtime.reserve(name)).transpose()?;
+        inner.check(&accepted, runtime)?;
         let key = IdempotencyKeyAndDigest { principal: request.principal, key: request.key, digest };
         store
             .accept(&accepted.record, &accepted.operation, key, accepted.no_op)
@@ -400,7 +397,7 @@ impl StreamRegistry {
             revision: accepted.record.revision,
         };
         let no_op = accepted.no_op;
-        let children_ready = inner.runtime.get().is_some_and(|runtime| runtime.maintenance_ready());
+        let children_ready = runtime.is_some_and(|runtime| runtime.maintenance_ready());
         inner.state().accept(accepted, children_ready);
         if !no_op {
             inner.queue().waiting.push_back((receipt.operation_id.clone(), Instant::now() + OPERATION_START_DELAY));
@@ -413,14 +410,18 @@ impl StreamRegistry {
 impl StreamRegistryInner {
     /// Rejects a well-formed mutation that could never succeed given the stream's existing data on disk. May block on
     /// I/O.
-    fn check(&self, accepted: &ValidatedStreamChange) -> Result<(), ControlApiError> {
+    fn check(
+        &self,
+        accepted: &ValidatedStreamChange,
+        runtime: Option<&dyn StreamLifecycleController>,
+    ) -> Result<(), ControlApiError> {
         let ValidatedStreamChange { record, operation, .. } = accepted;
         if operation.kind != StreamChangeKind::Definition {
             // If the stream's storage profile has changed in the configuration, the stream must be declared again
             // before any other change.
             self.profile(record)?;
         }
-        let Some(runtime) = self.runtime.get() else { return Ok(()) };
+        let Some(runtime) = runtime else { return Ok(()) };
         if operation.kind == StreamChangeKind::Definition {
             return match record.stream_id {
                 None => runtime.check_adoptable(&record.name, &record.definition, self.profile(record)?),

@@ -1,4 +1,5 @@
-//! The interface between the registry, which decides on state changes, and the broker, which carries them out.
+//! The interface between the registry, which decides on state changes, and the stream manager, which carries them out.
+//! The registry's tests replace the manager, to simulate a crash at every step.
 
 use super::api_error::ControlApiError;
 use super::definition::StreamDefinition;
@@ -6,7 +7,7 @@ use super::profile::{FullHistoryRequirement, StorageProfile};
 
 /// Everything the broker needs to open a declared stream.
 #[derive(Debug, Clone, PartialEq)]
-pub struct OpenStreamParams {
+pub(crate) struct OpenStreamParams {
     /// Name under which the stream is served.
     pub name: String,
     /// The stream's declaration.
@@ -28,7 +29,7 @@ pub struct OpenStreamParams {
 
 /// Identity of a stream that the broker has started serving.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StartedStreamIdentity {
+pub(crate) struct StartedStreamIdentity {
     /// UUID of the stream.
     pub stream_id: String,
     /// Sequence number that this process assigned when it started the stream, counted across all streams, including
@@ -38,7 +39,7 @@ pub struct StartedStreamIdentity {
 
 /// Whether a running stream accepts subscribers (reads) and publishers (writes).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StreamReadWriteAccess {
+pub(crate) struct StreamReadWriteAccess {
     /// True if the stream accepts subscribers.
     pub read: bool,
     /// True if the stream accepts publishers.
@@ -49,11 +50,11 @@ pub struct StreamReadWriteAccess {
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 #[error("{0}")]
 #[diagnostic(code(transition_failed), help("Fix the cause that the broker logged, then repeat the same request."))]
-pub struct StreamStateChangeError(pub String);
+pub(crate) struct StreamStateChangeError(pub String);
 
 impl StreamStateChangeError {
     /// Creates a transition error from the message of any other error.
-    pub fn new(error: impl std::fmt::Display) -> Self {
+    pub(crate) fn new(error: impl std::fmt::Display) -> Self {
         Self(error.to_string())
     }
 }
@@ -62,7 +63,7 @@ impl StreamStateChangeError {
 ///
 /// Checks such as [`StreamLifecycleController::check_adoptable`] and [`StreamLifecycleController::can_migrate`] may be called from any thread.
 /// Transitions are called one at a time and must be idempotent, because the last one is repeated after a crash.
-pub trait StreamLifecycleController: Send + Sync {
+pub(crate) trait StreamLifecycleController: Send + Sync {
     /// Marks these streams as temporarily unavailable until they are started or released: their connections are closed
     /// with code 1001 (`stream stopping`) instead of 4404 (unknown stream), so that clients keep reconnecting. Called
     /// at startup and before every state change.

@@ -194,7 +194,7 @@ pub fn read_declaration(
 /// new revision if that changes it. An unfinished operation is marked as failed and abandoned.
 /// Idempotent, and does nothing unless the stream exists and is declared.
 ///
-/// In a running broker, hold the guard from [`begin_external_change`](crate::StreamRegistry::begin_external_change).
+/// In a running broker, hold the guard from `begin_external_change`.
 ///
 /// # Errors
 /// Fails if the journal cannot be read or written, or the record is corrupt.

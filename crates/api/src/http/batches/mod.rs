@@ -6,6 +6,7 @@ pub(crate) mod entries;
 pub(crate) mod erasures;
 pub(crate) mod error_responses;
 pub(crate) mod openapi;
+mod operation_error;
 pub(crate) mod query;
 mod render;
 pub(crate) mod request;

@@ -9,12 +9,14 @@ use axum::routing::get;
 use serde::Deserialize;
 use serde_json::{Number, Value, json};
 use streamcast_auth::AuthAction;
+use streamcast_proto::RetentionUpdate;
 use streamcast_streams::{
-    BatchApiError, HttpBatchApiBackend, RetentionLimitsChange, RetentionStatus, parse_json_object, rfc3339_millis,
+    BatchApiError, ErrorKind, HttpBatchApiBackend, OperationPool, RetentionStatus, parse_json_object, rfc3339_millis,
 };
 use utoipa::ToSchema;
 
 use super::entries::read_small_body;
+use super::operation_error::for_stream;
 use super::request::BatchApiRequestParts;
 use super::response::HandlerResult;
 use super::streams::{find, find_managed, reject_unknown_members};
@@ -100,7 +102,19 @@ async fn change(request: &BatchApiRequestParts, body: Body) -> HandlerResult {
     }
     reject_unknown_members(&members)?;
     let max_age_us = max_age_s.map(|limit| limit.map(|seconds| seconds.cast_signed() * 1_000_000));
-    Ok(retention_response(&request.service.retain(&stream, RetentionLimitsChange { max_age_us, max_bytes }).await?))
+    let update = RetentionUpdate { max_age_us, max_bytes };
+    let target = Arc::clone(&stream);
+    let retained = request
+        .service
+        .spawn(OperationPool::Storage(&stream), move |service| service.retain(target.reference(), update, false));
+    retained.await.map_err(|error| match for_stream(&request.service, &stream, error) {
+        error if error.kind == ErrorKind::Unavailable => BatchApiError::unavailable(format!(
+            "{}; the retention may have been applied anyway, so read it back or set it again",
+            error.message
+        )),
+        error => error,
+    })?;
+    Ok(retention_response(&request.service.retention(&stream).await?))
 }
 
 /// Parses the member `name`: an integer from 1 to `max`, or null for no limit.

@@ -8,12 +8,15 @@ use axum::http::{HeaderValue, StatusCode};
 use serde_json::{Map, Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::json::parse_unique;
-use streamcast_proto::schema_warnings;
 use streamcast_streams::{
-    BatchApiError, BatchApiStreamHandle, ErrorKind, MAX_LISTED, parse_json_object, rfc3339_millis,
+    AlterArgs, AlteredStream, BatchApiError, BatchApiStreamHandle, CreateStreamArgs, CreatedStream, ErrorKind,
+    IfDeclared, IfExists, MAX_LISTED, OperationPool, RejectedOperation, ServiceError, id_from_uuid,
+    is_valid_stream_name, parse_json_object, rfc3339_millis,
 };
+use tokio::sync::oneshot;
 
 use super::entries::read_small_body;
+use super::operation_error::{for_stream, translate};
 use super::query::QueryParams;
 use super::request::BatchApiRequestParts;
 use super::response::{HandlerResult, authorize, authorize_management};
@@ -92,8 +95,27 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
     };
     let key = members.shift_remove("key").map(key_columns).transpose()?;
     reject_unknown_members(&members)?;
-    let warnings = schema.as_ref().map(schema_warnings).unwrap_or_default();
-    let stream = request.service.create(&name, validator.clone(), schema, key, request.caller.stream_owner()).await?;
+    if !is_valid_stream_name(&name) {
+        let rule = "a stream name must start with a letter or digit, contain only letters, digits, '_', '.' and '-', have at \
+                    most 128 characters, and not look like a stream id (str_ and 32 hex digits)";
+        return Err(BatchApiError::new(ErrorKind::Invalid, "invalid_name", rule).into());
+    }
+    let schema_bytes = schema.as_ref().map_or(0, |schema| schema.to_string().len());
+    let quota_permit = request.service.reserve_stream(request.caller.stream_owner(), (&name, schema_bytes)).await?;
+    let pool = if validator.is_some() { OperationPool::Compile } else { OperationPool::Create };
+    let args = CreateStreamArgs {
+        stream: name.clone(),
+        schema,
+        key,
+        validator: validator.clone(),
+        ..CreateStreamArgs::default()
+    };
+    let created = request.service.spawn(pool, move |service| {
+        let _quota_permit = quota_permit;
+        service.create(&args, IfExists::Refuse)
+    });
+    let CreatedStream { stream_id, warnings, .. } = created.await.map_err(translate)?;
+    let stream = request.service.find(&id_from_uuid(&stream_id))?;
     let location = HeaderValue::from_str(&format!("{BATCH_API_PREFIX}/{}", stream.id));
     let mut view = view_with(&stream, validator.as_deref(), u64::from(validator.is_some()));
     if !warnings.is_empty() {
@@ -119,15 +141,33 @@ pub(crate) async fn change(request: BatchApiRequestParts, body: Body) -> Handler
             return Err(BatchApiError::invalid("change key and validator in separate requests").into());
         }
         reject_unknown_members(&members)?;
-        let stream = request.service.set_key(&stream, key_columns(key)?).await?;
+        let args = AlterArgs { key: Some(key_columns(key)?), ..AlterArgs::default() };
+        alter(&request, &stream, OperationPool::Storage(&stream), args).await?;
+        let stream = request.service.find(&stream.id)?;
         return Ok(response::json(StatusCode::OK, view(&stream).to_string()));
     }
     let Some(value) = members.shift_remove("validator") else {
         return Err(BatchApiError::invalid("validator is missing; give an expression, or null to remove it").into());
     };
     reject_unknown_members(&members)?;
-    let stored = request.service.set_validator(&stream, validator(value)?).await?;
-    Ok(response::json(StatusCode::OK, view_with(&stream, stored.source.as_deref(), stored.version).to_string()))
+    let validator = validator(value)?;
+    let pool = if validator.is_some() { OperationPool::Compile } else { OperationPool::Create };
+    let altered =
+        alter(&request, &stream, pool, AlterArgs { validator: Some(validator), ..AlterArgs::default() }).await?;
+    let view = view_with(&stream, altered.validator.as_deref(), altered.validator_version.unwrap_or_default());
+    Ok(response::json(StatusCode::OK, view.to_string()))
+}
+
+async fn alter(
+    request: &BatchApiRequestParts,
+    stream: &Arc<BatchApiStreamHandle>,
+    pool: OperationPool<'_>,
+    args: AlterArgs,
+) -> Result<AlteredStream, BatchApiError> {
+    let args = AlterArgs { stream: stream.served.name.clone(), ..args };
+    let stream_id = stream.served.stream_id.clone();
+    let altered = request.service.spawn(pool, move |service| service.alter(&args, stream_id.as_deref())).await;
+    altered.map_err(|error| for_stream(&request.service, stream, error))
 }
 
 /// Handles `DELETE /v1/streams/{stream}`.
@@ -143,7 +183,23 @@ pub(crate) async fn delete(request: BatchApiRequestParts, body: Body) -> Handler
         )
         .into());
     }
-    request.service.delete(&stream).await?;
+    let (recorded, is_recorded) = oneshot::channel();
+    let target = Arc::clone(&stream);
+    let deletion = request.service.spawn(OperationPool::Delete, move |service| {
+        // The request may have been cancelled.
+        service.delete(target.reference(), IfDeclared::Refuse, || recorded.send(()).unwrap_or_default())
+    });
+    tokio::select! {
+        // The remaining steps continue in the background.
+        biased;
+        Ok(()) = is_recorded => {}
+        ended = deletion => drop(ended.map_err(|error| match error {
+            ServiceError::Rejected(RejectedOperation::HistoryGuarded(_)) => {
+                BatchApiError::new(ErrorKind::Conflict, "stream_is_configured", error.to_string())
+            }
+            error => for_stream(&request.service, &stream, error),
+        })?),
+    }
     let response = json!({"id": stream.id, "name": stream.served.name, "state": "deleting"});
     Ok(response::json(StatusCode::ACCEPTED, response.to_string()))
 }

@@ -31,7 +31,7 @@ pub(crate) const CONTROL_API_PREFIX: &str = "/control/v1";
 pub(super) struct ControlApiAxumState {
     registry: StreamRegistry,
     threads: Arc<Semaphore>,
-    /// Enforces the quota on streams.
+    /// `None` on a relay.
     batches: Option<Arc<HttpBatchApiBackend>>,
 }
 
@@ -300,8 +300,9 @@ async fn mutate(
             None => None,
         };
         let principal = caller.name().to_owned();
+        let service = control.batches.clone().ok_or(ControlApiError::ManagementDisabled)?;
         let receipt = control
-            .run_blocking(move |registry| {
+            .run_blocking(move |_| {
                 let _quota_permit = quota_permit;
                 let mutation = StreamChangeRequest {
                     name: &name,
@@ -310,7 +311,7 @@ async fn mutate(
                     if_match: if_match.as_deref(),
                     if_none_match: if_none_match.as_deref(),
                 };
-                registry.mutate(IdempotentStreamChangeRequest {
+                service.declare(IdempotentStreamChangeRequest {
                     principal: &principal,
                     key: &key,
                     method: method.as_str(),

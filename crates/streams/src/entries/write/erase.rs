@@ -132,7 +132,9 @@ impl HttpBatchApiBackend {
         body: Bytes,
         reauthorize: impl FnOnce() -> Result<(), BatchApiError>,
     ) -> Result<CommittedRowErasure, BatchApiError> {
-        self.directory().check_unguarded(&stream.served.name)?;
+        if self.manager.config().has_history_guard(&stream.served.name) {
+            return Err(BatchApiError::guarded(&stream.served.name));
+        }
         let (of, text) = (Arc::clone(stream), body.clone());
         let parse = move || EraseRowsRequest::parse(&of, &text);
         let is_long = body.len() > INLINE_BODY_BYTES;
@@ -267,9 +269,9 @@ impl HttpBatchApiBackend {
             }
         }
         // Search the Iceberg tables last, so that rows evicted from local storage during the scan are still found.
-        let (directory, id) = (self.directory(), stream.journal_id);
+        let (manager, id) = (Arc::clone(&self.manager), stream.journal_id);
         let others =
-            self.run_store_io(stream, move || directory.find_in_tables(id, filter, MAX_ERASED_ENTRIES + 1)).await;
+            self.run_store_io(stream, move || manager.find_in_tables(id, filter, MAX_ERASED_ENTRIES + 1)).await;
         offsets.extend(self.check_served(stream).and(others)?);
         offsets.sort_unstable();
         offsets.dedup();

@@ -40,7 +40,7 @@ impl HttpBatchApiBackend {
         self: Arc<Self>,
         request: FrameValidationRequest,
     ) -> Result<(u64, Vec<Option<FrameRefusal>>), BatchApiError> {
-        let catalog = self.directory.catalog();
+        let catalog = self.manager.table();
         let served = catalog.find_by_journal_id(request.stream).filter(|served| !served.is_stopped.load(SeqCst));
         let stream = self.stream(served.ok_or_else(BatchApiError::not_served)?)?;
         let current = stream.sync_validator(&request.validator);

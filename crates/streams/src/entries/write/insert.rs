@@ -182,7 +182,7 @@ impl HttpBatchApiBackend {
         inserted: &CommittedBatch,
         started: Instant,
     ) -> Result<(), BatchApiError> {
-        match self.directory.wait_published(stream.journal_id, inserted.end(), started + MAX_PUBLISH_WAIT) {
+        match self.manager.wait_published(stream.journal_id, inserted.end(), started + MAX_PUBLISH_WAIT) {
             Some(published) => published.await,
             // Report an error: the stream was stopped after the rows were committed to the journal, so they will not
             // reach the Iceberg table until it is started again.
@@ -365,7 +365,7 @@ impl HttpBatchApiBackend {
         let started = Instant::now();
         let mut backoff = Duration::from_millis(1);
         loop {
-            if self.directory.catalog().reserve(served, rows, bytes, started.elapsed()) {
+            if self.manager.table().reserve(served, rows, bytes, started.elapsed()) {
                 self.telemetry.writer.queued_bytes.fetch_add(bytes as i64, Relaxed);
                 return Ok(());
             }

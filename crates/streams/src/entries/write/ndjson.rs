@@ -9,10 +9,10 @@ use streamcast_proto::{PublishFrameFormat, PublishFrameParser, RowBatch, Schema,
 use super::insert::InsertBodyFormat;
 use crate::entries::body::{InvalidEntries, ParsedInsertRequest};
 use crate::entries::error::BatchApiError;
-use crate::entries::limits::{MAX_FAILURES, MAX_STORED_BYTES, VALIDATION_TIMEOUT, VALIDATOR_STACK_BYTES};
+use crate::entries::limits::{MAX_FAILURES, MAX_STORED_BYTES, VALIDATION_TIMEOUT};
 use crate::entries::quotas::InsertRateLimits;
 use crate::entries::service::HttpBatchApiBackend;
-use crate::entries::validator::CelValidator;
+use crate::entries::validator::{CelValidator, with_validator_stack};
 
 /// Checks rows, one JSON object per line, against the stored validator `source`. Blocks for up to ten seconds.
 ///
@@ -28,11 +28,7 @@ pub fn check_ndjson_rows(source: &str, ndjson: &[u8]) -> Result<(), BatchApiErro
             false => Err(CelValidator::combined_error(Some(&validator), &parsed.rows, invalid, deadline)),
         }
     };
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().stack_size(VALIDATOR_STACK_BYTES).spawn_scoped(scope, check);
-        let thread = thread.map_err(|error| BatchApiError::unavailable(format!("cannot start a thread: {error}")))?;
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
+    with_validator_stack(check)
 }
 
 impl HttpBatchApiBackend {

@@ -9,7 +9,7 @@ use streamcast_journal::{Command, CommandOutcome, ErasedRowPurgeCursor, WalReset
 use streamcast_sys::{now_us, should_log_blocker};
 use tokio::sync::Notify;
 
-use super::manage::RETRY_INTERVAL;
+use super::deleted::RETRY_INTERVAL;
 use crate::entries::error::BatchApiError;
 use crate::entries::service::{HttpBatchApiBackend, unexpected_outcome};
 
@@ -175,7 +175,7 @@ impl HttpBatchApiBackend {
         let Some((first, newest, _)) = unpurged else { return Ok(false) };
         progress.oldest = Some(first);
         if newest > progress.rewritten {
-            self.directory().request_purge(stream);
+            self.manager.lake().schedule_purge(stream);
             let cursor = ErasedRowPurgeCursor::since(first.max(progress.rewritten + 1));
             self.run_write_command(Command::PurgeErased { stream, cursor }).await?;
             (progress.rewritten, progress.rewritten_at) = (newest, Instant::now());
@@ -183,7 +183,7 @@ impl HttpBatchApiBackend {
         if progress.rewritten > progress.scrubbed && self.scrub(progress.rewritten_at).await? {
             progress.scrubbed = progress.rewritten;
         }
-        let through = self.directory().purged_through(stream).map(|through| through.min(progress.scrubbed));
+        let through = self.manager.purged_through(stream).map(|through| through.min(progress.scrubbed));
         if let Some(through) = through.filter(|through| *through >= first) {
             self.run_write_command(Command::MarkErasuresPurged { stream, markers: first..=through, now_us: now_us() })
                 .await?;

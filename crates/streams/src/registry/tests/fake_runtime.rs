@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use streamcast_proto::json;
 use streamcast_proto::json::JsonValue;
 
-use crate::{
-    FullHistoryRequirement, OpenStreamParams, StartedStreamIdentity, StorageProfile, StreamDefinition,
-    StreamLifecycleController, StreamReadWriteAccess, StreamRegistry, StreamRegistrySettings, StreamStateChangeError,
+use crate::registry::runtime::{
+    OpenStreamParams, StartedStreamIdentity, StreamLifecycleController, StreamReadWriteAccess, StreamStateChangeError,
 };
+use crate::{FullHistoryRequirement, StorageProfile, StreamDefinition, StreamRegistry, StreamRegistrySettings};
 
 /// The simulated on-disk state of one stream.
 #[derive(Debug, Clone, PartialEq)]

@@ -7,7 +7,8 @@ use std::time::Duration;
 use super::super::record::StreamChangeStatus;
 use super::fake_runtime::{run_queued, settings};
 use super::validation::RegistryFixture;
-use crate::{StorageProfile, StreamLifecycleController, StreamRegistry, worker};
+use crate::registry::runtime::StreamLifecycleController;
+use crate::{StorageProfile, StreamRegistry, worker};
 
 const NEW_SCHEMA: &str = r#"{"type":"object","properties":{"id":{"type":"number"}},"required":["id"]}"#;
 

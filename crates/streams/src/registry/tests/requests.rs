@@ -7,7 +7,8 @@ use streamcast_sys::PanicMonitor;
 
 use super::fake_runtime::{declaration, json};
 use super::validation::RegistryFixture;
-use crate::{ControlApiError, StreamChangeKind, StreamLifecycleController, StreamListCursor};
+use crate::registry::runtime::StreamLifecycleController;
+use crate::{ControlApiError, StreamChangeKind, StreamListCursor};
 
 #[test]
 fn retry_gets_the_stored_receipt() {

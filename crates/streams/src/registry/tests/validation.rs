@@ -56,7 +56,7 @@ impl RegistryFixture {
     ) -> Result<StoredIdempotentResponse, ControlApiError> {
         let method = if kind == StreamChangeKind::Migration { "POST" } else { "PUT" };
         let mutation = StreamChangeRequest { name, kind, body, if_match, if_none_match };
-        self.registry.mutate(IdempotentStreamChangeRequest { principal, key, method, mutation })
+        self.registry.mutate(IdempotentStreamChangeRequest { principal, key, method, mutation }, None)
     }
 
     pub(crate) fn create(&self, name: &str, more: &str) -> Result<StoredIdempotentResponse, ControlApiError> {
@@ -128,8 +128,8 @@ fn invalid_and_configured_names_are_rejected() {
         if_none_match: Some("*"),
     };
     let call = |name| IdempotentStreamChangeRequest { principal: "p", key: "k", method: "PUT", mutation: change(name) };
-    assert_eq!(none.mutate(call("a")), Err(ControlApiError::ManagementDisabled));
-    assert_eq!(none.mutate(call("static1")), Err(ControlApiError::StaticStream));
+    assert_eq!(none.mutate(call("a"), None), Err(ControlApiError::ManagementDisabled));
+    assert_eq!(none.mutate(call("static1"), None), Err(ControlApiError::StaticStream));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Implements the registry's [`StreamLifecycleController`]: applies control API decisions to the streams of a running broker.
+//! The streams of the control API: carries out the registry's decisions, and checks them against the data root.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,16 +13,20 @@ use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema,
 use streamcast_sys::StreamCounters;
 use streamcast_table::TableLayout;
 
-use super::batch_api::NAME_LOCK_TIMEOUT;
 use super::lake_setup::StreamMaintenanceRegistrar;
+use super::name_locks::NAME_LOCK_TIMEOUT;
 use super::startup::StartupFailures;
 use super::stream_manager::StreamManager;
 use super::{cleanup, lifecycle};
 use crate::error::ServiceError;
+use crate::operations::validator::check_stored_validator;
+use crate::registry::runtime::StreamLifecycleController;
+use crate::registry::runtime::{
+    OpenStreamParams, StartedStreamIdentity, StreamReadWriteAccess, StreamStateChangeError,
+};
 use crate::{
-    ControlApiError, FullHistoryRequirement, OpenStreamParams, StartedStreamIdentity, StorageProfile, StreamDefinition,
-    StreamLifecycleController, StreamReadWriteAccess, StreamRegistry, StreamRegistryError, StreamRegistrySettings,
-    StreamStateChangeError, check_registry, read_declarations, sync_declaration,
+    ControlApiError, FullHistoryRequirement, StorageProfile, StreamDefinition, StreamRegistry, StreamRegistryError,
+    StreamRegistrySettings, check_registry, read_declarations, sync_declaration,
 };
 
 /// Time that clients get to disconnect from a stream that is being stopped.
@@ -121,13 +125,11 @@ fn history_guard(guard: &config::StreamCompletenessCheckConfig) -> FullHistoryRe
 /// Starts the streams declared through the control API, and the worker thread that runs control API operations. The
 /// thread first calls `init_thread` and keeps the returned guard until it exits.
 pub fn recover_registry<ThreadGuard>(
-    registry: &StreamRegistry,
     streams: &Arc<StreamManager>,
     init_thread: impl FnOnce() -> ThreadGuard + Send + 'static,
 ) -> Result<(), ServiceError> {
-    if registry.is_managed() {
-        streams.set_registry(registry);
-        registry.recover(Arc::new(ControlApiOperationExecutor { streams: Arc::clone(streams) }), init_thread)?;
+    if streams.registry.is_managed() {
+        streams.registry.recover(streams.clone(), init_thread)?;
     }
     Ok(())
 }
@@ -175,15 +177,10 @@ fn transition_error(error: impl Diagnostic) -> StreamStateChangeError {
     StreamStateChangeError::new(error.with_help())
 }
 
-/// Carries out the control API's stream operations (start, stop, retire, migrate) through the [`StreamManager`].
-struct ControlApiOperationExecutor {
-    streams: Arc<StreamManager>,
-}
-
-impl ControlApiOperationExecutor {
+impl StreamManager {
     /// Reads a stream's journal record and checks that its stream id is the one stored in the control API declaration.
-    fn record(&self, stream: &OpenStreamParams) -> Result<Option<JournalStreamMetadata>, StreamStateChangeError> {
-        let record = self.streams.record(&stream.name).map_err(transition_error)?;
+    fn bound_record(&self, stream: &OpenStreamParams) -> Result<Option<JournalStreamMetadata>, StreamStateChangeError> {
+        let record = self.record(&stream.name).map_err(transition_error)?;
         let Some(bound) = stream.stream_id.clone() else { return Ok(record) };
         let name = stream.name.clone();
         match record {
@@ -198,14 +195,14 @@ impl ControlApiOperationExecutor {
     /// Converts the error of opening a stream. After a storage fault, the stream is marked as failed and retried.
     fn open_error(&self, name: &str, error: ServiceError) -> StreamStateChangeError {
         if error.is_storage_fault() {
-            self.streams.mark_failed(name, &error);
+            self.mark_failed(name, &error);
         }
         transition_error(error)
     }
 
     /// Reads a stream's metadata from the data root. Read errors are ignored here and reported when the stream starts.
-    fn metadata(&self, name: &str) -> Option<StreamMetadata> {
-        MetadataStore::read_local(self.streams.root(), name).ok()?.map(|current| current.metadata)
+    fn local_metadata(&self, name: &str) -> Option<StreamMetadata> {
+        MetadataStore::read_local(self.root(), name).ok()?.map(|current| current.metadata)
     }
 
     /// Verifies a stream against its `[registry.history_guards]` entry: it has the expected stream id and sample row,
@@ -227,7 +224,7 @@ impl ControlApiOperationExecutor {
         if record.first_offset != 1 || record.floor.is_some_and(|floor| floor > 1) {
             return fail("does not begin at offset 1");
         }
-        let current = MetadataStore::read_local(self.streams.root(), &stream.name).map_err(transition_error)?;
+        let current = MetadataStore::read_local(self.root(), &stream.name).map_err(transition_error)?;
         let intact = current.map(|current| current.metadata).filter(|metadata| {
             metadata.stream_id == guard.stream_id
                 && metadata.sealed_logs.is_empty()
@@ -238,11 +235,11 @@ impl ControlApiOperationExecutor {
         if !metadata.retention.is_unlimited() {
             return Err(transition_error(DeclaredStreamError::GuardedWithRetention { name: stream.name.clone() }));
         }
-        let reader = JournalRowReader::open(&self.streams.root().join(JOURNAL_FILE));
+        let reader = JournalRowReader::open(&self.root().join(JOURNAL_FILE));
         if reader.and_then(|reader| reader.last_hole(record.id)).map_err(transition_error)?.is_some() {
             return fail("has holes from an erasure, `restore` or `accept-loss`");
         }
-        let scanned = lifecycle::scan_history(&self.streams, record, &metadata.live_log, guard.known_offset);
+        let scanned = lifecycle::scan_history(self, record, &metadata.live_log, guard.known_offset);
         let unreadable = |error: ServiceError| {
             let (name, detail) = (stream.name.clone(), error.coded().to_string());
             transition_error(DeclaredStreamError::GuardUnverifiable { name, detail })
@@ -258,23 +255,23 @@ impl ControlApiOperationExecutor {
     }
 }
 
-impl StreamLifecycleController for ControlApiOperationExecutor {
+impl StreamLifecycleController for StreamManager {
     fn hold(&self, names: &[String]) {
-        self.streams.hold(names);
+        Self::hold(self, names);
     }
 
     fn release(&self, name: &str) {
         // Clients of a failed stream must keep retrying, because it returns by itself.
-        if self.streams.failure(name).is_none() {
-            self.streams.release(name);
+        if self.failure(name).is_none() {
+            Self::release(self, name);
         }
     }
 
     fn reserve(&self, name: &str) -> Result<Box<dyn Send + '_>, ControlApiError> {
-        if self.streams.config().foreign_group(name).is_some() {
+        if self.config().foreign_group(name).is_some() {
             return Err(ControlApiError::ForeignStream);
         }
-        Ok(Box::new(self.streams.lock_name_within(name, NAME_LOCK_TIMEOUT).ok_or(ControlApiError::BrokerUnavailable)?))
+        Ok(Box::new(self.lock_name_within(name, NAME_LOCK_TIMEOUT).ok_or(ControlApiError::BrokerUnavailable)?))
     }
 
     fn check_adoptable(
@@ -285,17 +282,17 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
     ) -> Result<(), ControlApiError> {
         let wanted =
             Schema::compile(&definition.schema_value(), true).map_err(|_| ControlApiError::InvalidDeclaration)?;
-        let metadata = self.metadata(name);
+        let metadata = self.local_metadata(name);
         // Look up the canonical schema of an existing stream with this name. A stopped stream is not served, so its
         // schema is read from the journal.
-        let existing = match self.streams.find(name) {
+        let existing = match self.find(name) {
             Some(served) => Some(served.schema.as_ref().map(|existing| existing.canonical().to_owned())),
             None => {
                 let unknown = |error: ServiceError| {
                     tracing::warn!(stream = name, error = %error.coded(), "cannot compare a declaration with the journal");
                     ControlApiError::BrokerUnavailable
                 };
-                self.streams.record(name).map_err(unknown)?.map(|record| effective_schema(record, metadata.as_ref()))
+                self.record(name).map_err(unknown)?.map(|record| effective_schema(record, metadata.as_ref()))
             }
         };
         let differs = existing.as_ref().and_then(Option::as_deref) != Some(wanted.canonical());
@@ -319,12 +316,14 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
     }
 
     fn check_location(&self, name: &str, profile: &StorageProfile) -> Result<(), ControlApiError> {
-        self.metadata(name).map_or(Ok(()), |metadata| check_table_location(&metadata, profile))
+        self.local_metadata(name).map_or(Ok(()), |metadata| check_table_location(&metadata, profile))
     }
 
     fn can_migrate(&self, name: &str, present: &StreamDefinition, target: &StreamDefinition) -> bool {
         let Ok(schema) = Schema::compile(&target.schema_value(), true) else { return false };
-        let outcome = check_migration(self.streams.root(), name, &schema, changed_order(present, target));
+        let outcome = check_migration(self.root(), name, &schema, changed_order(present, target))
+            .map_err(ServiceError::from)
+            .and_then(|()| check_stored_validator(&self.journal(), name, &schema));
         if let Err(error) = &outcome {
             tracing::warn!(stream = name, error = %error.coded(), help = error.help_text(), "migration rejected");
         }
@@ -332,21 +331,21 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
     }
 
     fn is_retired(&self, name: &str) -> bool {
-        self.streams.check_responsive(name, None).is_ok()
-            && self.metadata(name).is_some_and(|metadata| metadata.retirement.is_some())
+        self.check_responsive(name, None).is_ok()
+            && self.local_metadata(name).is_some_and(|metadata| metadata.retirement.is_some())
     }
 
     fn has_bucket(&self, name: &str) -> bool {
-        self.metadata(name)
+        self.local_metadata(name)
             .and_then(|metadata| metadata.live_log.published)
             .is_some_and(|location| is_s3_uri(&location))
     }
 
     fn start(&self, stream: &OpenStreamParams) -> Result<StartedStreamIdentity, StreamStateChangeError> {
         // Lock the stream's name, so that no other admin operation changes the stream between checking and starting it.
-        let _name_lock = self.streams.lock_name(&stream.name);
+        let _name_lock = self.lock_name(&stream.name);
         let failed = |error| self.open_error(&stream.name, error);
-        let record = self.record(stream)?.map(|record| lifecycle::current_record(&self.streams, record));
+        let record = self.bound_record(stream)?.map(|record| lifecycle::current_record(self, record));
         let record = record.transpose().map_err(failed)?;
         if record.is_none() && !stream.create {
             return Err(transition_error(DeclaredStreamError::Absent { name: stream.name.clone() }));
@@ -357,27 +356,29 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
             self.check_history(stream, record, guard)?;
         }
         if let Some(record) = &record {
-            self.streams.set_exactly_once(record, stream.definition.exactly_once).map_err(transition_error)?;
+            self.set_exactly_once(record, stream.definition.exactly_once).map_err(transition_error)?;
         }
-        let served = self.streams.start_managed(stream_config(stream)).map_err(failed)?;
+        let served = self.start_managed(stream_config(stream)).map_err(failed)?;
         let not_durable = || transition_error(DeclaredStreamError::NotDurable { name: stream.name.clone() });
         let stream_id = served.stream_id.clone().ok_or_else(not_durable)?;
-        Ok(StartedStreamIdentity { stream_id, generation: self.streams.started() })
+        Ok(StartedStreamIdentity { stream_id, generation: self.started() })
     }
 
     fn stop(&self, name: &str) -> Result<(), StreamStateChangeError> {
         // Take the lock first: an admin operation stops the stream only while it holds it.
-        let _name_lock = self.streams.lock_name(name);
-        if self.streams.find(name).is_none() {
-            self.streams.failed.clear(name);
+        let _name_lock = self.lock_name(name);
+        if self.find(name).is_none() {
+            self.failed.clear(name);
             return Ok(());
         }
-        self.streams.stop_locked(name, STOP_TIMEOUT).map_err(transition_error)
+        self.stop_locked(name, STOP_TIMEOUT).map_err(transition_error)
     }
 
     fn finish_stop(&self, stream: &OpenStreamParams) -> Result<(), StreamStateChangeError> {
-        let _name_lock = self.streams.lock_name(&stream.name);
-        let (Some(record), Some(metadata)) = (self.record(stream)?, self.metadata(&stream.name)) else { return Ok(()) };
+        let _name_lock = self.lock_name(&stream.name);
+        let (Some(record), Some(metadata)) = (self.bound_record(stream)?, self.local_metadata(&stream.name)) else {
+            return Ok(());
+        };
         if is_journal_behind(&record, &metadata) {
             // The stream metadata records a migration that the journal does not have yet. That migration already
             // published all of the stream's rows to the Iceberg table, so there is nothing to flush.
@@ -385,46 +386,41 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
         }
         let schema = Schema::compile(&metadata.live_log.schema, true).map_err(transition_error)?;
         let counters = Arc::new(StreamCounters::new(&record.name, true, Some(record.end_offset)));
-        let setup = StreamMaintenanceRegistrar {
-            config: &self.streams.config(),
-            declared: &stream_config(stream),
-            root: self.streams.root(),
-        };
-        let lake = self.streams.lake();
+        let setup =
+            StreamMaintenanceRegistrar { config: &self.config(), declared: &stream_config(stream), root: self.root() };
+        let lake = self.lake();
         setup.attach(lake, &record, &schema, &counters).map_err(transition_error)?;
         lake.flush_and_unregister(record.id, STOP_TIMEOUT).map_err(transition_error)
     }
 
     fn verify(&self, stream: &OpenStreamParams) -> Result<(), StreamStateChangeError> {
-        self.record(stream).map(drop)
+        self.bound_record(stream).map(drop)
     }
 
     fn retire(&self, stream: &OpenStreamParams) -> Result<(), StreamStateChangeError> {
-        self.record(stream)?;
+        self.bound_record(stream)?;
         if stream.guard.is_some() && !self.is_retired(&stream.name) {
             return Err(guarded_error(stream, "retire"));
         }
-        lifecycle::change_stopped_stream(&self.streams, &stream.name, |root| root.retire(&stream.name))
+        lifecycle::change_stopped_stream(self, &stream.name, |root| root.retire(&stream.name))
             .map_err(|error| self.open_error(&stream.name, error))
     }
 
     fn migrate(&self, stream: &OpenStreamParams, target: &StreamDefinition) -> Result<(), StreamStateChangeError> {
-        self.record(stream)?;
+        self.bound_record(stream)?;
         // Refuse to migrate a stream listed in `[registry.history_guards]`, unless the migration has already switched
         // the stream to its new schema and only needs to finish.
-        if stream.guard.is_some() && self.metadata(&stream.name).is_none_or(|it| it.sealed_logs.is_empty()) {
+        if stream.guard.is_some() && self.local_metadata(&stream.name).is_none_or(|it| it.sealed_logs.is_empty()) {
             return Err(guarded_error(stream, "migrate"));
         }
         let schema = Schema::compile(&target.schema_value(), true).map_err(transition_error)?;
         let sort_by = changed_order(&stream.definition, target);
-        lifecycle::change_stopped_stream(&self.streams, &stream.name, |root| {
-            root.migrate(&stream.name, &schema, sort_by)
-        })
-        .map_err(transition_error)
+        lifecycle::change_stopped_stream(self, &stream.name, |root| root.migrate(&stream.name, &schema, sort_by))
+            .map_err(transition_error)
     }
 
     fn admission(&self, name: &str) -> Option<StreamReadWriteAccess> {
-        self.streams.find(name).map(|stream| StreamReadWriteAccess { read: true, write: stream.retired.is_none() })
+        self.find(name).map(|stream| StreamReadWriteAccess { read: true, write: stream.retired.is_none() })
     }
 
     fn maintenance_ready(&self) -> bool {

@@ -9,9 +9,10 @@ use streamcast_lake::{DataRoot, evict_finished_logs};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_session::ServedStream;
 
+use super::name_locks::NAME_LOCK_TIMEOUT;
 use super::stream_manager::{StreamManager, wait_for_disconnect};
 use super::validate::with_stored_schema;
-use super::{build, lake_setup, lifecycle};
+use super::{build, cleanup, lake_setup, lifecycle};
 use crate::error::ServiceError;
 
 /// Time that clients get to disconnect from a stream that is paused. Publishers wait for the pause, so it is short.
@@ -182,7 +183,10 @@ impl StreamManager {
         if self.is_managed(name) {
             managed = self.managed_settings.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned();
         }
-        let declared = match (config.streams.iter().find(|it| it.name == name).or(managed.as_ref()), &record) {
+        let unfinished =
+            record.as_ref().and_then(|_| self.unfinished().get(name).map(|(_, declared)| declared.clone()));
+        let configured = config.streams.iter().find(|it| it.name == name);
+        let declared = match (unfinished.as_ref().or(configured).or(managed.as_ref()), &record) {
             (Some(declared), _) => with_stored_schema(self.root(), declared, record.as_ref())?.into_owned(),
             (None, Some(record)) => build::config_from_record(record.clone())?,
             (None, None) => {
@@ -205,12 +209,22 @@ impl StreamManager {
         Ok(served)
     }
 
+    /// Removes everything that a deleted stream has stored outside the journal.
+    ///
+    /// # Errors
+    /// Fails on an I/O error; the call can be repeated.
+    pub fn remove_storage(&self, deleted: &DeletedStream) -> Result<(), ServiceError> {
+        let busy = || ServiceError::Busy { name: deleted.name.clone() };
+        let lock = || self.lock_name_within(&deleted.name, NAME_LOCK_TIMEOUT).ok_or_else(busy);
+        cleanup::remove_storage(self.lake(), &self.journal(), deleted, lock)
+    }
+
     /// Closes a stream's connections and commits its deletion, then calls `recorded` and frees the name. The stream
     /// need not be served. The caller holds the name lock, and removes the stream's storage afterwards.
     ///
     /// # Errors
     /// Fails if the journal cannot be written. The stream is then stopped, and its name stays reserved.
-    pub(crate) fn delete_locked(&self, deleted: &DeletedStream, recorded: impl FnOnce()) -> Result<(), ServiceError> {
+    pub fn delete_locked(&self, deleted: &DeletedStream, recorded: impl FnOnce()) -> Result<(), ServiceError> {
         let name = &deleted.name;
         // Reserve the name, so that clients see "unavailable" instead of "unknown stream" until the deletion is
         // committed or the stream is served again.
@@ -228,8 +242,10 @@ impl StreamManager {
             served.iter().for_each(|stream| self.remove_from_telemetry(stream));
             self.release(name);
             self.managed_settings.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
+            self.unfinished().remove(name);
             recorded();
         }
+        served.iter().for_each(|stream| self.wake_http_readers(stream));
         match &served {
             Some(stream) => self.release_resources(stream),
             None => self.lake().unregister(deleted.stream),

@@ -1,0 +1,61 @@
+//! Translates the errors of operations on streams to the codes of the batch API.
+
+use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_streams::{
+    BatchApiError, BatchApiStreamHandle, DeclarationSource, ErrorKind, HttpBatchApiBackend, RejectedOperation,
+    ServiceError, StreamRegistryError,
+};
+
+/// Translates the error of an operation on a stream that the request has looked up.
+pub(super) fn for_stream(
+    service: &HttpBatchApiBackend,
+    stream: &BatchApiStreamHandle,
+    error: ServiceError,
+) -> BatchApiError {
+    service.deleted_error(&stream.id).unwrap_or_else(|| translate(error))
+}
+
+pub(super) fn translate(error: ServiceError) -> BatchApiError {
+    use ErrorKind::{Conflict, Invalid, NotFound, Unprocessable};
+    use RejectedOperation as Rejected;
+    let (kind, code) = match &error {
+        ServiceError::Entries(error) => return error.clone(),
+        ServiceError::Rejected(Rejected::HistoryGuarded(name)) => return BatchApiError::guarded(name),
+        // The HTTP server outlives the writer at shutdown, and a crash of the writer is reported elsewhere.
+        ServiceError::WriterStopped | ServiceError::Rejected(Rejected::BrokerUnavailable) => {
+            return BatchApiError::unavailable("the broker is shutting down");
+        }
+        ServiceError::Rejected(Rejected::NameTaken(_)) | ServiceError::AlreadyServed { .. } => {
+            (Conflict, "stream_exists")
+        }
+        ServiceError::Rejected(Rejected::InvalidName(_))
+        | ServiceError::ReservedName { .. }
+        | ServiceError::ForeignStream { .. } => (Invalid, "invalid_name"),
+        ServiceError::Rejected(Rejected::ValidatorColumn { .. }) => (Invalid, "invalid_validator"),
+        ServiceError::InvalidKey { .. } => (Invalid, "invalid_key"),
+        ServiceError::Schema { .. } | ServiceError::Table { .. } => (Unprocessable, "invalid_schema"),
+        ServiceError::Rejected(
+            Rejected::Configured(_)
+            | Rejected::DeclaredDifferently { declared_in: DeclarationSource::Configuration, .. },
+        ) => (Conflict, "stream_is_configured"),
+        ServiceError::Rejected(Rejected::Declared(_) | Rejected::DeclaredDifferently { .. })
+        | ServiceError::Registry(StreamRegistryError::OperationPending { .. }) => (Conflict, "stream_is_declared"),
+        error if error.is_not_found() => (NotFound, "stream_not_found"),
+        error if error.is_taken_over() => (Conflict, "stream_is_taken_over"),
+        error if error.is_path_occupied() => {
+            tracing::warn!(error = %error.coded(), help = error.help_text(), "cannot create a stream");
+            return BatchApiError::new(Conflict, "stream_exists", "the name is taken by files on the broker's disk");
+        }
+        error => {
+            if !matches!(error, ServiceError::Busy { .. } | ServiceError::DeletionPending { .. }) {
+                tracing::error!(error = %error.coded(), help = error.help_text(), "cannot change a stream");
+            }
+            return BatchApiError::unavailable(error.coded().to_string());
+        }
+    };
+    let message = match error.help_text() {
+        Some(help) if kind == Conflict => format!("{error}. {help}"),
+        _ => error.to_string(),
+    };
+    BatchApiError::new(kind, code, message)
+}

@@ -1,0 +1,67 @@
+//! The `retain` operation.
+
+use std::sync::Arc;
+
+use streamcast_journal::JournalAccess;
+use streamcast_lake::RetentionOutcome;
+use streamcast_proto::RetentionUpdate;
+
+use super::context::StreamOperations;
+use super::error::RejectedOperation;
+use super::report::{RetainedStream, RetentionPreview};
+use super::service::{Locking, StreamRef};
+use crate::{HttpBatchApiBackend, ServiceError};
+
+impl HttpBatchApiBackend {
+    /// Changes a stream's retention limits. With `dry_run`, only reports what would expire.
+    ///
+    /// # Errors
+    /// Fails if a limit is not positive, the stream has a history guard, or its metadata cannot be written.
+    pub fn retain(
+        self: &Arc<Self>,
+        stream: StreamRef<'_>,
+        update: RetentionUpdate,
+        dry_run: bool,
+    ) -> Result<RetainedStream, ServiceError> {
+        self.run(stream, Locking::Name, |operations| operations.retain(stream.name, update, dry_run))
+    }
+}
+
+impl<J: JournalAccess> StreamOperations<'_, J> {
+    pub(super) fn retain(
+        &mut self,
+        name: &str,
+        update: RetentionUpdate,
+        dry_run: bool,
+    ) -> Result<RetainedStream, ServiceError> {
+        if update.max_age_us.flatten().is_some_and(|us| us <= 0) || update.max_bytes == Some(Some(0)) {
+            return Err(RejectedOperation::InvalidRetention.into());
+        }
+        let mut preview = None;
+        if dry_run {
+            preview = match self.root.preview_retention(name, update)? {
+                RetentionOutcome::Unchanged => None,
+                RetentionOutcome::Expired { floor, dropped } => {
+                    Some(RetentionPreview { floor, deletes_files: false, logs: dropped })
+                }
+                RetentionOutcome::Deleted { floor, dropped } => {
+                    Some(RetentionPreview { floor, deletes_files: true, logs: dropped })
+                }
+            };
+        } else {
+            if update.sets_limit() {
+                self.ensure_not_guarded(name)?;
+            }
+            self.root.retain(name, update)?;
+        }
+        let report = self.root.report(name)?;
+        let (retention_us, retention_bytes) = (report.retention.max_age_us, report.retention.max_bytes);
+        Ok(RetainedStream {
+            name: name.to_owned(),
+            retention_us,
+            retention_bytes,
+            pending_floor: report.pending_floor,
+            preview,
+        })
+    }
+}
