@@ -315,7 +315,7 @@ impl JournalAccess for Journal {
     }
 }
 
-/// Initialises a stream's metrics with the offset range of its rows in the journal.
+/// Initialises a stream's metrics with the offset range of its rows in the journal, and the time of its last row.
 pub(super) fn init_row_counters(
     connection: &Connection,
     record: &JournalStreamMetadata,
@@ -325,6 +325,14 @@ pub(super) fn init_row_counters(
     counters.lake.set_evicted_end(first.unwrap_or(record.end_offset));
     let rows_end = holes::TrailingOffsetHoleCache::default().rows_end(connection, record.id, record.end_offset)?;
     counters.note_erased_tail(rows_end, record.end_offset);
+    // If the stream ends with an erasure, its recorded timestamp is that of the erasure and not of a row.
+    let sql = format!(
+        "SELECT coalesce((SELECT ts_us FROM batches_{} ORDER BY first_offset DESC LIMIT 1),
+                         (SELECT last_ts_us FROM streams WHERE id = ?1 AND ?2), 0)",
+        record.id
+    );
+    let ends_with_row = rows_end == record.end_offset;
+    counters.note_stored_row(connection.query_row(&sql, (record.id, ends_with_row), |row| row.get(0))?);
     counters.set_offset_gaps(holes::gaps(connection, record.id)?);
     counters.gap_end.store(holes::gap_end(connection, record.id)?, std::sync::atomic::Ordering::Relaxed);
     Ok(())

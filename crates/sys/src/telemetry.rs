@@ -193,6 +193,8 @@ pub struct StreamCounters {
     pub last_send_us: AtomicI64,
     /// Monotonic time of the last publish, in microseconds since `started`.
     pub last_send_after_us: AtomicI64,
+    /// Timestamp of the newest row that was stored before the stream started being served; 0 if unknown.
+    stored_row_us: AtomicI64,
     /// Rows committed by this process, or fanned out for a live-only stream.
     pub rows_total: AtomicU64,
     /// Bytes of row frames built by this process.
@@ -238,6 +240,10 @@ pub struct StreamTableMetrics {
     pub files: AtomicU64,
     /// Total size of the current log's Parquet files in bytes.
     pub file_bytes: AtomicU64,
+    /// Number of Parquet files in the earlier logs.
+    pub finished_files: AtomicU64,
+    /// Total size of the earlier logs' Parquet files in bytes.
+    pub finished_file_bytes: AtomicU64,
     /// Timestamp in microseconds of the oldest row not yet in the Iceberg table; 0 if there is none.
     pub unpublished_since_us: AtomicI64,
     /// Rows sealed by this process.
@@ -275,6 +281,18 @@ impl StreamTableMetrics {
         if let Some(since_us) = stats.unpublished_since_us {
             self.unpublished_since_us.store(since_us, Relaxed);
         }
+    }
+
+    /// Returns the number of Parquet files in all logs.
+    #[must_use]
+    pub fn total_files(&self) -> u64 {
+        self.files.load(Relaxed) + self.finished_files.load(Relaxed)
+    }
+
+    /// Returns the size of the Parquet files of all logs in bytes.
+    #[must_use]
+    pub fn total_file_bytes(&self) -> u64 {
+        self.file_bytes.load(Relaxed) + self.finished_file_bytes.load(Relaxed)
     }
 
     /// Returns the offset below which all rows are sealed into Parquet files, if known.
@@ -355,6 +373,7 @@ impl StreamCounters {
             publishers: AtomicI64::new(0),
             last_send_us: AtomicI64::new(0),
             last_send_after_us: AtomicI64::new(0),
+            stored_row_us: AtomicI64::new(0),
             rows_total: AtomicU64::new(0),
             frame_bytes_total: AtomicU64::new(0),
             refused_frames_total: AtomicU64::new(0),
@@ -371,6 +390,17 @@ impl StreamCounters {
     #[must_use]
     pub fn with_upstream(self, link: Arc<UpstreamLinkStatus>) -> Self {
         Self { upstream: Some(link), ..self }
+    }
+
+    /// Records that the journal or a Parquet file holds a row with the timestamp `ts_us`.
+    pub fn note_stored_row(&self, ts_us: i64) {
+        self.stored_row_us.fetch_max(ts_us, Relaxed);
+    }
+
+    /// Returns the timestamp of the stream's last row, whichever process accepted it; `None` if no row is known.
+    #[must_use]
+    pub fn last_row_us(&self) -> Option<i64> {
+        Some(self.last_send_us.load(Relaxed).max(self.stored_row_us.load(Relaxed))).filter(|ts_us| *ts_us > 0)
     }
 
     /// Records that the offsets in `rows_end..end`, at the end of the stream, were erased or skipped.

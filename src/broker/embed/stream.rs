@@ -53,7 +53,7 @@ pub struct StreamStats {
     pub subscribers: u64,
     /// Connected WebSocket publishers.
     pub publishers: u64,
-    /// Timestamp of the last row since the stream was last started.
+    /// Timestamp of the stream's last row.
     pub last_send: Option<SystemTime>,
 }
 
@@ -85,13 +85,12 @@ impl StreamHandle {
     pub fn stats(&self) -> StreamStats {
         let served = self.latest();
         let (counters, count) = (&served.counters, |value: i64| u64::try_from(value).unwrap_or(0));
-        let last_send_us = Some(count(counters.last_send_us.load(Relaxed))).filter(|us| *us > 0);
         StreamStats {
             end_offset: served.durable().then(|| count(counters.end_offset.load(Acquire))),
             rows: counters.rows_total.load(Relaxed),
             subscribers: count(counters.subscribers.load(Relaxed)),
             publishers: count(counters.publishers.load(Relaxed)),
-            last_send: last_send_us.map(|us| SystemTime::UNIX_EPOCH + Duration::from_micros(us)),
+            last_send: counters.last_row_us().map(|us| SystemTime::UNIX_EPOCH + Duration::from_micros(count(us))),
         }
     }
 

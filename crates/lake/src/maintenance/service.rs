@@ -96,6 +96,7 @@ impl TableMaintenanceService {
         let view = state.view(&self.context.catalog)?;
         startup_check::check_catalog(&self.context, &state, stream.record)?;
         state.counters.lake.update(&sealing::view_metrics(&view));
+        state.measure_files(&self.context.catalog);
         sealing::measure_unsealed(&self.context, &state)?;
         self.block_on(async {
             startup_check::check_before_serving(&self.context, &state).await?;

@@ -10,7 +10,9 @@ use std::time::Instant;
 
 use streamcast_proto::{JournalStreamMetadata, Schema, is_s3_uri, split_s3_uri};
 use streamcast_sys::{StreamCounters, is_missing_or_empty};
-use streamcast_table::{IcebergTable, OwnerFencingToken, ParquetWriteOptions, TableLayout, TableSpec};
+use streamcast_table::{
+    IcebergTable, OwnerFencingToken, ParquetWriteOptions, TableLayout, TableSpec, UNKNOWN_TIMESTAMPS,
+};
 use tokio::task::JoinHandle;
 
 use super::compaction::file_sizes::ArrowSizeCache;
@@ -356,6 +358,27 @@ impl StreamMaintenanceState {
 
     pub(crate) fn view(&self, catalog: &ParquetFileCatalog) -> Result<Arc<LogFileListView>, MaintenanceError> {
         catalog.log(self.log).ok_or_else(|| MaintenanceError::StreamNotRegistered(self.name.clone()))
+    }
+
+    /// Updates the gauges that cover the Parquet files of all logs, which retention and purges also change.
+    pub(crate) fn measure_files(&self, catalog: &ParquetFileCatalog) {
+        let metrics = &self.counters.lake;
+        let mut finished_files = 0;
+        let mut finished_bytes = 0;
+        for log in catalog.logs_of(&self.name, &self.stream_id) {
+            if let Some(newest) = log.files.last().filter(|file| file.ts_us != UNKNOWN_TIMESTAMPS) {
+                self.counters.note_stored_row(newest.ts_us.1);
+            }
+            if log.id == self.log {
+                metrics.files.store(log.files.len() as u64, Relaxed);
+                metrics.file_bytes.store(log.bytes(), Relaxed);
+            } else {
+                finished_files += log.files.len() as u64;
+                finished_bytes += log.bytes();
+            }
+        }
+        metrics.finished_files.store(finished_files, Relaxed);
+        metrics.finished_file_bytes.store(finished_bytes, Relaxed);
     }
 
     pub(crate) fn table_spec(&self) -> Result<TableSpec, MaintenanceError> {

@@ -193,6 +193,7 @@ pub(crate) fn start_purging(
             if purging::purge(&context, &stream, action).await? {
                 stream.record_activity();
             }
+            stream.measure_files(&context.catalog);
             publisher_sync::sync_if_changed(&context, &stream).await?;
             completed
         }

@@ -133,8 +133,10 @@ fn streams(
 
 fn describe_stream(stream: &StreamCounters, rows: u64, rates: [f64; 2], now: Instant) -> Value {
     let since_start_s = now.saturating_duration_since(stream.started.1).as_secs_f64();
-    let sent = stream.last_send_us.load(Relaxed) > 0;
-    let age_s = (since_start_s - stream.last_send_after_us.load(Relaxed) as f64 / 1e6).max(0.0);
+    let age_s = match stream.last_send_us.load(Relaxed) {
+        0 => stream.last_row_us().map(|ts_us| unix_s(SystemTime::now()) - ts_us as f64 / 1e6),
+        _ => Some(since_start_s - stream.last_send_after_us.load(Relaxed) as f64 / 1e6),
+    };
     json!({
         "name": stream.name,
         "durable": stream.durable,
@@ -149,14 +151,14 @@ fn describe_stream(stream: &StreamCounters, rows: u64, rates: [f64; 2], now: Ins
         "queued_rows": stream.queued_rows.load(Relaxed),
         "lag_frames": stream.take_lag(),
         "refused_frames": stream.refused_frames_total.load(Relaxed),
-        "last_send_age_s": sent.then(|| (age_s * 10.0).round() / 10.0),
+        "last_send_age_s": age_s.map(|age_s| (age_s.max(0.0) * 10.0).round() / 10.0),
         "sealed_end": stream.lake.sealed_end(),
         "published_end": stream.lake.published_end(),
         "evicted_end": stream.lake.evicted_end(),
         "unpublished_s": stream.lake.published_end().map(|_| stream.lake.lag_s(SystemTime::now()).round()),
         "unpublished_since_us": Some(stream.lake.unpublished_since_us.load(Relaxed)).filter(|since_us| *since_us > 0),
-        "files": stream.lake.files.load(Relaxed),
-        "file_bytes": stream.lake.file_bytes.load(Relaxed),
+        "files": stream.lake.total_files(),
+        "file_bytes": stream.lake.total_file_bytes(),
         "table_error": stream.lake.last_error().map(|(_, error)| error),
         "table_error_age_s": stream.lake.last_error().map(|(at, _)| at.elapsed().map_or(0.0, |age| age.as_secs_f64().round())),
     })

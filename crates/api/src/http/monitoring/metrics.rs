@@ -253,11 +253,8 @@ impl MetricFamilies {
             }),
         );
         self.tables(&each);
-        let sent = each(&|labels, stream| {
-            let last = level(&stream.last_send_us);
-            (last > 0.0).then(|| gauge(labels, last / 1e6))
-        });
-        let help = "Time of the last publish to the stream in this process, in seconds since the Unix epoch.";
+        let sent = each(&|labels, stream| stream.last_row_us().map(|ts_us| gauge(labels, ts_us as f64 / 1e6)));
+        let help = "Time of the stream's last row, in seconds since the Unix epoch.";
         self.add(MetricType::GAUGE, "streamcast_stream_last_send_timestamp_seconds", help, sent);
     }
 
@@ -346,13 +343,13 @@ const STREAM_TABLES: [(&str, &str, TableMetricReader); 8] = [
         "Age in seconds of the oldest row that is not yet in the Iceberg table; 0 if there is none.",
         |stream, now| stream.lake.published_end().map(|_| stream.lake.lag_s(now)),
     ),
-    ("streamcast_stream_sealed_files", "Parquet files in the stream's current log.", |stream, _| {
-        stream.lake.sealed_end().map(|_| total(&stream.lake.files))
+    ("streamcast_stream_sealed_files", "Parquet files in all logs of the stream.", |stream, _| {
+        stream.lake.sealed_end().map(|_| stream.lake.total_files() as f64)
     }),
     (
         "streamcast_stream_sealed_bytes",
-        "Total size in bytes of the Parquet files in the stream's current log.",
-        |stream, _| stream.lake.sealed_end().map(|_| total(&stream.lake.file_bytes)),
+        "Total size in bytes of the Parquet files in all logs of the stream.",
+        |stream, _| stream.lake.sealed_end().map(|_| stream.lake.total_file_bytes() as f64),
     ),
     (
         "streamcast_stream_table_failing",
