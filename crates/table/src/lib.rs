@@ -72,7 +72,7 @@ pub use iceberg_table::{
 };
 pub use ingest::{
     BulkLoadFileReader, BulkLoadPrefetcher, BulkLoadRowBatch, IngestError, IngestFormat, IngestOptions, IngestTimeZone,
-    IngestWarnings, IngestWriter, InputFile, InputFileError, PublishedArrowRows, infer_schema,
+    IngestWarnings, IngestWriter, InputFile, InputFileError, PublishedArrowRows, infer_schema, infer_text_schema,
 };
 pub use owner::{GroupLeadership, OwnerFencingToken};
 pub use panic_guard::is_catching_decode_panics;

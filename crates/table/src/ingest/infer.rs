@@ -1,22 +1,25 @@
 //! Infers a stream's schema from all rows of a data file, such that the file then loads without loss.
 
 use std::collections::HashMap;
+use std::io::Cursor;
+use std::path::Path;
 use std::sync::Arc;
 
 use arrow::array::{Array as _, ArrayRef, AsArray as _, RecordBatch};
 use arrow::compute::max;
 use arrow::datatypes::{DataType, Field, TimeUnit, TimestampNanosecondType, UInt64Type};
+use bytes::Bytes;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 use streamcast_proto::{MAX_DECIMAL_PRECISION, json};
 
 use super::convert::{cast_exact, find_nans};
 use super::error::{IngestError, InputFileError, abbreviate};
-use super::input::{InputFile, TextInput};
+use super::input::{InputFile, InputMember, TextInput};
 use super::json_convert::JsonMembers;
 use super::ndjson::next_object;
 use super::number_text::NumberText;
-use super::options::{IngestOptions, IngestWarnings};
+use super::options::{IngestFormat, IngestOptions, IngestWarnings};
 use super::source::{IngestChunkError, SourceBatches, SourceRows, read_guarded};
 use super::time::{has_time_of_day, parse_time};
 use super::validate::index_column_names;
@@ -42,8 +45,31 @@ const MAX_FIELDS: usize = 10_000;
 /// # Errors
 /// If the file cannot be read, has no columns, or has a column whose values have no common type.
 pub fn infer_schema(input: &InputFile, options: &IngestOptions) -> Result<Value, IngestError> {
+    infer_from_members(input.name(), input.members(Arc::default())?, options)
+}
+
+/// Like [`infer_schema`], for the CSV or NDJSON text of a file called `name`. Nothing is decompressed, so the size of
+/// `text` bounds the time and the memory.
+///
+/// # Errors
+/// As for [`infer_schema`], or if `text` has another format.
+pub fn infer_text_schema(name: &Path, text: Bytes, options: &IngestOptions) -> Result<Value, IngestError> {
+    let member = InputMember::from_stream(name, Cursor::new(text))?;
+    let format = member.detect_format();
+    if !matches!(format, Some(IngestFormat::Csv | IngestFormat::Ndjson)) {
+        let cause = InputFileError::unreadable("it is neither CSV nor NDJSON");
+        return Err(IngestError::InvalidFile { path: name.to_owned(), cause });
+    }
+    infer_from_members(name, std::iter::once(Ok(member)), &IngestOptions { format, ..options.clone() })
+}
+
+fn infer_from_members(
+    input_name: &Path,
+    members: impl Iterator<Item = Result<InputMember, IngestError>>,
+    options: &IngestOptions,
+) -> Result<Value, IngestError> {
     let (mut columns, mut indexes) = (InferredFields::default(), Vec::new());
-    for member in input.members(Arc::default())? {
+    for member in members {
         let member = member?;
         let name = member.name.clone();
         let rows = SourceRows::open(member, options, None)?;
@@ -63,7 +89,7 @@ pub fn infer_schema(input: &InputFile, options: &IngestOptions) -> Result<Value,
     });
     if columns.list.is_empty() {
         let cause = InputFileError::unreadable("the file has no columns");
-        return Err(IngestError::InvalidFile { path: input.name().to_owned(), cause });
+        return Err(IngestError::InvalidFile { path: input_name.to_owned(), cause });
     }
     Ok(columns.to_schema("", &options.warnings))
 }

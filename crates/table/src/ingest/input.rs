@@ -154,7 +154,7 @@ enum MemberContent {
 }
 
 impl InputMember {
-    fn from_stream(name: &Path, mut stream: impl Read + Send + 'static) -> Result<Self, IngestError> {
+    pub(super) fn from_stream(name: &Path, mut stream: impl Read + Send + 'static) -> Result<Self, IngestError> {
         let mut prefix = Vec::new();
         let read = stream.by_ref().take(PREFIX_BYTES as u64).read_to_end(&mut prefix);
         read.map_err(|error| corrupt_archive(name, error))?;

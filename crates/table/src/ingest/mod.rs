@@ -26,7 +26,7 @@ pub(crate) mod validate;
 pub(crate) mod writer;
 
 pub use error::{IngestError, InputFileError};
-pub use infer::infer_schema;
+pub use infer::{infer_schema, infer_text_schema};
 pub use input::InputFile;
 pub use message::PublishedArrowRows;
 pub use options::{IngestFormat, IngestOptions, IngestTimeZone, IngestWarnings};
