@@ -151,6 +151,11 @@ class Actions(BrokerPage):
         with self.page("/streams/fixed/tail") as page:
             expect(page.locator("#stream-tags")).to_contain_text("fenced")
             expect(page.locator("#stream-notice")).to_contain_text("refuses publishers")
+            self.open_tab(page, "History")
+            expect(page.locator("#browse-status")).to_contain_text("1 row")
+            page.locator("#browse-where").fill("id=1")
+            page.locator("#browse-go").click()
+            expect(page.locator("#browse-status")).to_have_text(re.compile("^1 row.* where"))
             self.go(page, "/")
             expect(page.locator("#problems")).to_contain_text("fixed refuses publishers")
 

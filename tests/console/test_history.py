@@ -49,12 +49,12 @@ class History(Page):
         cls.broker.start()
         cls.addClassCleanup(cls.broker.folder.cleanup)
         cls.addClassCleanup(cls.broker.kill)
-        # "trimmed": the first 40 rows exist only in the Iceberg table, which a configured stream does not replay.
+        # "trimmed": the first 40 rows exist only in the Iceberg table, which this stream does not replay.
         cls.broker.call("POST", "/v1/streams", {"name": "trimmed", "schema": COLUMNS})
         cls.broker.insert("trimmed", [{"id": number, "kind": "old"} for number in range(1, 41)])
         cls.broker.stop()
         cls.broker.command("flush", "trimmed", "--evict", "--root", str(cls.broker.path("root")))
-        cls.broker.config += '[[stream]]\nname = "trimmed"\n'
+        cls.broker.config += '[[stream]]\nname = "trimmed"\nreplay_published = false\n'
         cls.broker.start()
         cls.broker.insert("trimmed", [{"id": number, "kind": "new"} for number in range(41, 51)])
         # "moved": a migrated stream, whose current log starts after the first 120 rows.

@@ -92,7 +92,7 @@ class Console(Page):
             charts.first.focus()
             page.keyboard.press("ArrowLeft")
             page.keyboard.press("ArrowLeft")
-            expect(page.locator(".chart .legend .time").first).to_have_text(re.compile(r"^\d\d:\d\d:\d\d$"))
+            expect(page.locator(".chart .legend .time").first).to_have_text(re.compile(r"^\d\d:\d\d:\d\d UTC"))
             expect(page.locator("#announcer")).to_have_text(re.compile(r"^Rows.*trades \d"))
             page.keyboard.press("Escape")
             expect(page.locator(".chart .legend .time")).to_have_count(0)

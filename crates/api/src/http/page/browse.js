@@ -1,6 +1,10 @@
 // History panel: pages through a stream's stored rows with the batch API, in both directions and with an optional filter.
 
-const STREAMS_PATH = "/v1/streams", SCAN_CHUNK_ROWS = 10000, MAX_SCAN_STEPS = 20;
+const STREAMS_PATH = "/v1/streams";
+/** Bounds on the offsets that one step of a backward search covers. Steps grow while matches are rare. */
+const MIN_SEARCH_STEP = 10000, MAX_SEARCH_STEP = 2560000;
+/** A filtered page gathers responses until it is full, or they have this many characters. */
+const MAX_PAGE_CHARS = 4e6;
 
 const streamApiPath = (name) => `${STREAMS_PATH}/${encodeURIComponent(name)}`;
 
@@ -10,42 +14,48 @@ function holeText(from, until) {
   return `${range}: hole (erased rows, an erasure mark, or offsets skipped after data loss)`;
 }
 
-function fetchEntries(name, start, limit, { where = null } = {}) {
+function fetchEntries(name, start, limit, { where = null, until = null } = {}) {
   const query = new URLSearchParams({ limit });
   if (start.after) query.set("after", start.after);
   else if (start.since) query.set("since", start.since);
   else if (start.offset > 0) query.set("offset", start.offset);
   if (where !== null) query.set("where", where);
+  if (until !== null) query.set("until", until);
   return session.request("GET", `${streamApiPath(name)}/entries?${query}`, { exact: true });
 }
 
 /**
- * Finds the last row before `end`. Returns {found}, its offset plus one or 0 if there is none, or {failure}, the error response.
+ * Finds the last row before `end`. Returns {found, ts, head}: its offset plus one or 0 if there is none, its timestamp, and the
+ * stream's head cursor. Returns {failure} for an error response.
  * The API only reads forward and a restore skips 2^40 offsets, so this uses exponential then binary search, while `isCurrent()`.
  */
 async function findRowsEnd(name, end, isCurrent) {
-  let found = 0;
+  let found = 0, ts = null, head = null;
   for (let low = 0, high = end, step = 1; low < high && isCurrent(); step *= 16) {
     const offset = Math.max(Math.floor((low + high) / 2), high - step);
     const response = await fetchEntries(name, { offset }, 1);
-    const earliest = response.body?.error?.details?.earliestOffset;
+    const earliest = response.body?.error?.details?.earliestOffset, row = response.body?.entries?.[0];
+    head = response.body?.head ?? head;
     if (earliest > offset) low = earliest;
     else if (response.status !== 200) return { failure: response };
-    else if (response.body.entries[0]?.offset < high) low = found = response.body.entries[0].offset + 1;
+    else if (row?.offset < high) { low = found = row.offset + 1; ts = row.ts; }
     else high = offset;
   }
-  return { found };
+  return { found, ts, head };
 }
 
 class HistoryPanel {
   constructor(endOffsetOf) {
     Object.assign(this, { endOffsetOf, name: null, columns: null, generation: 0, where: null, entries: [], from: null, next: null, head: null, first: 1 });
-    byId("browse-form").addEventListener("submit", (event) => { event.preventDefault(); this.submit(); });
-    byId("browse-first").addEventListener("click", () => this.load({ offset: 0 }));
-    byId("browse-last").addEventListener("click", () => this.loadNewest());
-    byId("browse-next").addEventListener("click", () => this.load({ after: this.next }));
-    byId("browse-previous").addEventListener("click", () => this.previous());
-    byId("browse-limit").addEventListener("change", () => this.from !== null && this.load({ offset: this.from }));
+    const filtered = (action) => () => this.applyFilter() && action();
+    const jump = (action) => filtered(() => { this.setOffsetField(""); action(); });
+    onSubmit(byId("browse-form"), filtered(() => this.submit()));
+    byId("browse-first").addEventListener("click", jump(() => this.load({ offset: 0 })));
+    byId("browse-last").addEventListener("click", jump(() => this.loadNewest()));
+    byId("browse-next").addEventListener("click", filtered(() => this.load({ after: this.next })));
+    byId("browse-previous").addEventListener("click", filtered(() => this.previous()));
+    byId("browse-limit").addEventListener("change", filtered(() => (this.from === Infinity ? this.loadNewest() : this.from !== null && this.load({ offset: this.from }))));
+    byId("browse-stop").addEventListener("click", () => this.stopSearch());
     byId("browse-rows").addEventListener("keydown", (event) => this.onKey(event));
   }
 
@@ -56,7 +66,9 @@ class HistoryPanel {
     if (name === this.name) return;
     Object.assign(this, { name, columns: null, where: null, entries: [], from: null, next: null, head: null, first: 1, unavailable: false });
     const generation = ++this.generation;
-    byId("browse-where").value = byId("browse-offset").value = "";
+    byId("browse-where").value = "";
+    setInvalid(byId("browse-where"), false);
+    this.setOffsetField("");
     this.setEnabled(false);
     this.setStatus("");
     this.showEmpty("Loading…");
@@ -76,7 +88,7 @@ class HistoryPanel {
   close() {
     this.generation += 1;
     Object.assign(this, { name: null, unavailable: false });
-    byId("browse-rows").removeAttribute("aria-busy");
+    this.endRequest();
   }
 
   setEnabled(enabled) {
@@ -84,130 +96,214 @@ class HistoryPanel {
     if (!enabled) byId("browse-next").disabled = byId("browse-previous").disabled = true;
   }
 
-  /** Applies the start offset and filter from the form. */
-  submit() {
-    const field = byId("browse-where");
-    field.removeAttribute("aria-invalid");
-    try { this.where = filterText(field.value, this.columns); } catch (error) {
-      field.setAttribute("aria-invalid", "true");
-      this.setStatus(`Filter: ${error.message}`, "bad");
-      return;
-    }
-    const since = byId("browse-offset").value.trim(), offset = since.replace(/[\s,_']/g, "");
-    if (/^(\d{4}-\d\d-|[\d.]+[a-z]+$)/.test(since)) { this.load({ since }); return; }
-    if (offset && !/^\d{1,15}$/.test(offset)) { this.setStatus("The offset must be a non-negative integer. A time is RFC 3339, or a duration such as 5m.", "bad"); byId("browse-offset").focus(); return; }
-    if (offset) this.load({ offset: Number(offset) });
-    else this.loadNewest();
+  setOffsetField(text) {
+    byId("browse-offset").value = text;
+    setInvalid(byId("browse-offset"), false);
   }
 
-  loadNewest(end = this.endOffsetOf(this.name) ?? 1) {
-    if (this.where !== null) this.scanBackwards(end);
+  /** Adopts the filter as it is typed. Returns false if it is invalid. */
+  applyFilter() {
+    const field = byId("browse-where");
+    let where = null;
+    try { where = filterText(field.value, this.columns); } catch (error) {
+      this.generation += 1;
+      this.endRequest();
+      setInvalid(field, true);
+      this.setStatus(`Filter: ${error.message}`, "bad");
+      return false;
+    }
+    setInvalid(field, false);
+    if (where !== this.where) Object.assign(this, { where, entries: [] });
+    return true;
+  }
+
+  /** Loads the page at the offset or time in the form. */
+  submit() {
+    const field = byId("browse-offset"), offset = field.value.replace(/[\s,_']/g, ""), since = timeParameter(field.value);
+    const isOffset = /^\d{0,15}$/.test(offset);
+    setInvalid(field, !isOffset && since === null);
+    if (!offset) this.loadNewest();
+    else if (isOffset) this.load({ offset: Number(offset) });
+    else if (since !== null) this.load({ since, typed: field.value.trim() });
+    else { this.setStatus(`The offset must be a non-negative integer. ${TIME_HINT}`, "bad"); field.focus(); }
+  }
+
+  /** Loads the last page. `end` is the stream's end offset, if it has just been read. */
+  async loadNewest(end) {
+    if (end === undefined) {
+      const generation = this.beginRequest(), response = await session.request("GET", streamApiPath(this.name));
+      if (generation !== this.generation) return;
+      if (response.status !== 200) { this.showError(response); return; }
+      end = response.body.endOffset;
+    }
+    if (this.where !== null) this.searchBackwards(end);
     else this.load({ offset: Math.max(0, end - this.limit), end, newest: true });
   }
 
   previous() {
-    if (this.where !== null) this.scanBackwards(this.from, true);
+    if (this.from === Infinity) this.loadNewest();
+    else if (this.where !== null) this.searchBackwards(this.from, this.entries.length > 0);
     else this.load({ offset: Math.max(0, this.from - this.limit), end: this.from, before: this.from });
-  }
-
-  fetchPage(start, limit) {
-    return fetchEntries(this.name, start, limit, { where: this.where });
   }
 
   /** Calls `findRowsEnd`. Returns null on an error or if a newer request has superseded this one. */
   async findRowsEnd(end, generation) {
-    const { found, failure } = await findRowsEnd(this.name, end, () => generation === this.generation);
+    const result = await findRowsEnd(this.name, end, () => generation === this.generation);
     if (generation !== this.generation) return null;
-    if (failure) this.showError(failure);
-    return found ?? null;
+    if (result.failure) this.showError(result.failure);
+    return result.failure ? null : result;
   }
 
+  /** Loads the page that begins at `start`: an `offset`, a time `since`, or a cursor `after`. */
   async load(start) {
+    if (this.where !== null) { this.searchForwards(start); return; }
     const generation = this.beginRequest();
-    let response = await this.fetchPage(start, this.limit);
+    let response = await fetchEntries(this.name, start, this.limit);
     // If the page starts before the earliest retained offset, start there instead.
     const earliest = response.body?.error?.details?.earliestOffset;
     if (response.status === 410 && (start.newest || earliest < start.before)) {
       start = { ...start, offset: earliest };
       this.first = earliest;
-      response = await this.fetchPage(start, this.limit);
+      response = await fetchEntries(this.name, start, this.limit);
     }
     if (generation !== this.generation) return;
     if (response.status !== 200) { this.showError(response); return; }
+    const { cursor, head } = response.body;
     let { entries } = response.body;
     if (start.before) entries = entries.filter((entry) => entry.offset < start.before);
-    if (start.offset === 0 && this.where === null && response.body.entries.length) this.first = response.body.entries[0].offset;
-    if (response.body.entries.at(-1)?.offset + 1 < start.end && response.body.cursor !== response.body.head) {
+    if (start.offset === 0 && response.body.entries.length) this.first = response.body.entries[0].offset;
+    if (response.body.entries.at(-1)?.offset + 1 < start.end && cursor !== head) {
       // The response size limit truncated the page. Retry with as many rows as fit, ending at the requested offset.
       this.load({ ...start, offset: start.end - entries.length });
       return;
     }
     if ((start.before || start.newest) && !entries.length) {
-      const end = await this.findRowsEnd(start.offset, generation);
-      if (end === null) return;
+      const end = (await this.findRowsEnd(start.offset, generation))?.found;
+      if (end === undefined) return;
       if (end > 0) { this.load({ ...start, offset: Math.max(0, end - this.limit), end }); return; }
       this.first = Math.max(this.first, start.before ?? start.offset);
     }
-    if (start.before && !entries.length) { this.showPage(this.entries, this.from, this.next, response.body.head); return; }
-    const startOffset = start.offset > 0 ? start.offset : entries[0]?.offset ?? this.from ?? 0;
-    const trimmed = start.before && entries.length < response.body.entries.length;
-    const previousEnd = this.entries.length ? this.entries.at(-1).offset + 1 : this.from;
-    this.showPage(entries, start.after ? entries[0]?.offset ?? previousEnd : startOffset, trimmed ? entries.at(-1)?.cursor ?? response.body.cursor : response.body.cursor, response.body.head);
+    if (start.before && !entries.length) { this.showPage({ entries: this.entries, from: this.from, next: this.next, head }); return; }
+    const next = entries.length < response.body.entries.length ? entries.at(-1).cursor : cursor;
+    this.showPage({ entries, from: this.startOffset(start, entries), next, head, since: start.typed });
   }
 
-  /** Loads the filtered page that ends before `end` by scanning backwards. With `keepIfEmpty`, no match keeps the current page. */
-  async scanBackwards(end, keepIfEmpty = false) {
-    const generation = this.beginRequest();
-    let found = [], until = end, head = null, next = null;
-    for (let attempt = 0; attempt < MAX_SCAN_STEPS && until > 1 && found.length < this.limit; attempt += 1) {
-      const from = Math.max(0, until - SCAN_CHUNK_ROWS);
-      const chunk = [];
-      for (let start = { offset: from }; start; ) {
-        const response = await this.fetchPage(start, SCAN_CHUNK_ROWS);
-        if (generation !== this.generation) return;
-        const earliest = response.body?.error?.details?.earliestOffset;
-        if (response.status === 410 && start.offset !== undefined && earliest < until) { start = { offset: earliest }; continue; }
-        if (response.status === 410) { until = 0; break; }
-        if (response.status !== 200) { this.showError(response); return; }
-        const { entries, cursor } = response.body;
-        head = response.body.head;
-        next ??= cursor;
-        chunk.push(...entries.filter((entry) => entry.offset < until));
-        const done = cursor === head || (entries.at(-1)?.offset ?? 0) >= until || entries.length >= SCAN_CHUNK_ROWS;
-        start = done ? null : { after: cursor };
-      }
-      found = [...chunk, ...found];
-      until = Math.min(until, from);
-      if (!chunk.length) until = await this.findRowsEnd(until, generation);
-      if (until === null) return;
+  /** The offset before which Previous continues. After a time without rows it is Infinity, because every row is earlier. */
+  startOffset(start, entries) {
+    if (start.offset > 0) return start.offset;
+    if (entries.length) return entries[0].offset;
+    if (start.since) return Infinity;
+    if (!start.after) return 0;
+    return this.entries.length ? this.entries.at(-1).offset + 1 : this.from;
+  }
+
+  /** Loads the filtered page that begins at `start`. The broker searches for a limited time, so a page can take many requests. */
+  async searchForwards(start) {
+    const generation = this.beginRequest(), entries = [];
+    for (let position = start, chars = 0; ; ) {
+      const response = await fetchEntries(this.name, position, this.limit - entries.length, { where: this.where });
+      if (generation !== this.generation) return;
+      if (response.status !== 200) { this.showError(response); return; }
+      const { cursor, head } = response.body;
+      entries.push(...response.body.entries);
+      chars += response.text.length;
+      const page = { entries, from: this.startOffset(start, entries), next: cursor, head, since: start.typed };
+      if (cursor === head || entries.length >= this.limit || chars > MAX_PAGE_CHARS) { this.showPage(page); return; }
+      // Until a match is found, the offset of a time is unknown.
+      this.showSearch({ ...page, from: page.from === Infinity ? 0 : page.from, unsearched: "Next searches the later rows" }, "Searching…");
+      position = { after: cursor };
     }
-    if (keepIfEmpty && !found.length && until <= 1) {
-      this.showPage(this.entries, this.from, this.next, head ?? this.head);
-      byId("browse-previous").disabled = true;
-      return;
+  }
+
+  /** Loads the filtered page that ends before `end`, however far back it is. With `keepIfEmpty`, no match keeps the current page. */
+  async searchBackwards(end, keepIfEmpty = false) {
+    const generation = this.beginRequest(), { limit } = this;
+    let entries = [], until = end, head = this.head, step = MIN_SEARCH_STEP;
+    const page = () => ({ entries, from: entries.length < limit ? until : entries[0].offset, next: entries.at(-1)?.cursor ?? head, head });
+    while (until > 1 && entries.length < limit) {
+      const last = await this.findRowsEnd(until, generation);
+      if (last === null) return;
+      head = last.head ?? head;
+      until = last.found;
+      if (until === 0) break;
+      const from = Math.max(0, until - step), matches = await this.readMatches(from, last, generation);
+      if (matches === null) return;
+      if (matches === undefined) { step /= 4; continue; }
+      entries = [...matches, ...entries].slice(-limit);
+      until = from;
+      step = Math.min(4 * step, MAX_SEARCH_STEP);
+      const unsearched = `Previous searches the rows before offset ${formatCount(until)}`;
+      if (until > 1 && entries.length < limit) this.showSearch({ ...page(), unsearched }, `Searching before offset ${formatCount(until)}…`);
     }
-    found = found.slice(-this.limit);
-    this.showPage(found, found[0]?.offset ?? until, found.at(-1)?.cursor ?? next, head);
+    if (entries.length || !keepIfEmpty) { this.showPage(page()); return; }
+    this.showPage({ entries: this.entries, from: this.from, next: this.next, head });
+    byId("browse-previous").disabled = true;
+  }
+
+  /**
+   * Returns the last page of matches from the offset `from` through `last`, a result of `findRowsEnd`. Returns undefined if a long
+   * range has too many matches to download, and null on an error or if a newer request has superseded this one.
+   */
+  async readMatches(from, last, generation) {
+    // A read can end at a time but not at an offset. Without an end, the broker would search all later rows too.
+    const until = typeof last.ts === "number" ? formatRfc3339(last.ts + 1) : null;
+    let matches = [], received = 0;
+    for (let start = { offset: from }; ; ) {
+      const response = await fetchEntries(this.name, start, MIN_SEARCH_STEP, { where: this.where, until });
+      if (generation !== this.generation) return null;
+      const earliest = response.body?.error?.details?.earliestOffset;
+      if (earliest >= last.found) return matches;
+      if (earliest > (start.offset ?? 0)) { start = { offset: earliest }; continue; }
+      if (response.status !== 200) { this.showError(response); return null; }
+      const { entries, cursor, head } = response.body;
+      matches = [...matches, ...entries.filter((entry) => entry.offset < last.found)].slice(-this.limit);
+      received += entries.length;
+      if (cursor === head || entries.at(-1)?.offset + 1 >= last.found) return matches;
+      if (received >= MIN_SEARCH_STEP && last.found - from > MIN_SEARCH_STEP) return undefined;
+      start = { after: cursor };
+    }
   }
 
   beginRequest() {
+    this.endRequest();
     this.setStatus("Reading…");
     byId("browse-rows").setAttribute("aria-busy", "true");
     return ++this.generation;
   }
 
-  showPage(entries, from, next, head) {
-    Object.assign(this, { entries, from, next, head });
+  endRequest() {
     byId("browse-rows").removeAttribute("aria-busy");
+    byId("browse-stop").hidden = true;
+  }
+
+  /** Shows the progress of a long search, and offers to stop it with `page`, the matches so far. */
+  showSearch(page, text) {
+    this.partialPage = page;
+    this.setStatus(`${text} ${pluralize(page.entries.length, "row")} found so far.`);
+    byId("browse-stop").hidden = false;
+  }
+
+  stopSearch() {
+    this.generation += 1;
+    this.showPage(this.partialPage);
+    byId("browse-rows").focus();
+  }
+
+  /** `since` is the typed time at which the page starts. `unsearched` says how to continue a search that was stopped. */
+  showPage({ entries, from, next, head, since, unsearched }) {
+    Object.assign(this, { entries, from, next, head });
+    this.endRequest();
     this.end = next === head ? this.endOffsetOf(this.name) : null;
     byId("browse-next").disabled = next === null || next === head;
     byId("browse-previous").disabled = from <= this.first;
-    const filter = this.where === null ? "" : ` where ${this.where}`;
-    const last = next === head ? " (latest)" : "";
-    this.setStatus(entries.length
+    const filter = this.where === null ? "" : ` where ${this.where}`, last = next === head ? " (latest)" : "";
+    const position = from === Infinity ? (since ? ` since ${since}` : " since that time") : from > 1 ? ` from offset ${formatCount(from)}` : filter ? "" : " yet";
+    const summary = entries.length
       ? `${pluralize(entries.length, "row")}, offsets ${formatCount(entries[0].offset)} to ${formatCount(entries.at(-1).offset)}${last}${filter}`
-      : from === 0 && !filter ? "No rows yet" : `No rows from offset ${formatCount(from)}${filter}`, entries.length ? "good" : null);
-    this.draw();
+      : `No rows${unsearched ? " so far" : position}${filter}`;
+    if (unsearched) this.setStatus(`Stopped. ${summary}. ${unsearched}.`, "warn");
+    else this.setStatus(summary, entries.length ? "good" : null);
+    this.draw(unsearched ? "The search is incomplete." : !filter ? "No rows." : from > 1 ? "No later rows match the filter." : "No rows match the filter.");
     byId("browse-rows").scrollTop = 0;
   }
 
@@ -217,7 +313,7 @@ class HistoryPanel {
   }
 
   showError(response) {
-    byId("browse-rows").removeAttribute("aria-busy");
+    this.endRequest();
     const error = response.body?.error;
     if (response.status === 410 && error?.code === "cursor_expired") {
       const earliest = error.details.earliestOffset;
@@ -247,19 +343,19 @@ class HistoryPanel {
     byId("browse-table").replaceChildren(el("tbody", {}, el("tr", {}, el("td", { class: "empty", text }))));
   }
 
-  draw() {
+  draw(emptyText) {
     const { columns } = this;
     // Rows from before a migration may have columns that were dropped since.
     const names = columns && [...new Set([columns, ...this.entries.map(({ entry }) => entry)].flatMap((row) => Object.keys(row ?? {})))];
     const fields = names?.length && names.length <= MAX_COLUMNS ? names : null;
-    if (!this.entries.length) { this.showEmpty(this.where === null ? "No rows." : "No rows match the filter."); return; }
+    if (!this.entries.length) { this.showEmpty(emptyText); return; }
     const rows = [];
     let expected = this.where === null ? this.entries[0].offset : null;
     const width = 2 + (fields?.length ?? 1);
     for (const { offset, ts, entry } of this.entries) {
       if (expected !== null && offset > expected) rows.push(el("tr", { class: "hole" }, el("td", { colspan: width, text: holeText(expected, offset) })));
       if (expected !== null) expected = offset + 1;
-      rows.push(el("tr", {}, ...rowCells([offset, ts, entry], fields, columns, true)));
+      rows.push(el("tr", {}, ...rowCells([offset, ts, entry], fields, columns)));
     }
     byId("browse-table").replaceChildren(el("thead", {}, rowHead(fields, columns)), el("tbody", {}, ...rows));
   }

@@ -136,7 +136,7 @@ class Chart {
       swatch.style.background = `var(--${color})`;
       return el("span", {}, swatch, `${name} `, el("b", { text: value === null ? "–" : this.format(value) }));
     });
-    if (this.cursor !== null && index < this.times.length) entries.unshift(el("span", { class: "time", text: formatTime(this.times[index] * 1000) }));
+    if (this.cursor !== null && index < this.times.length) entries.unshift(el("span", { class: "time", text: formatZonedTime(this.times[index] * 1000) }));
     this.legend.replaceChildren(...entries);
     this.canvas?.setAttribute("aria-label", `${this.title}, the last five minutes. Now: ${this.legend.textContent || "no data"}`);
   }

@@ -54,6 +54,39 @@ function formatDate(milliseconds) {
   return [date.getFullYear(), date.getMonth() + 1, date.getDate()].map((part) => String(part).padStart(2, "0")).join("-");
 }
 
+/** Names the browser's time zone at a Unix time in milliseconds by its offset, such as "UTC" or "UTC+5:30". */
+function formatZone(milliseconds) {
+  const east = -Math.round(new Date(milliseconds).getTimezoneOffset()), minutes = Math.abs(east) % 60;
+  return east ? `UTC${east < 0 ? "-" : "+"}${Math.floor(Math.abs(east) / 60)}${minutes ? `:${String(minutes).padStart(2, "0")}` : ""}` : "UTC";
+}
+
+const formatZonedTime = (milliseconds, fraction) => `${formatTime(milliseconds, fraction)} ${formatZone(milliseconds)}`;
+const formatInstant = (milliseconds) => `${formatDate(milliseconds)} ${formatZonedTime(milliseconds)}`;
+
+/** Formats a Unix time in microseconds as RFC 3339. */
+const formatRfc3339 = (micros) => new Date(Math.floor(micros / 1000)).toISOString().replace("Z", `${String(micros % 1000).padStart(3, "0")}Z`);
+
+const TIME_HINT = "A time is written as shown, such as 2025-03-04 15:30:00 UTC+1, or as a duration such as 5m.";
+
+/**
+ * Converts a typed time to a `since` or `until` parameter, or returns null. Accepts a duration, RFC 3339 and the format of
+ * `formatInstant`, whose date defaults to today, its time to midnight and its zone to the browser's.
+ */
+function timeParameter(input) {
+  const text = input.trim().replace(/\s+/g, " ");
+  if (/^(now|\d+(\.\d+)? ?(us|ms|s|m|min|h|d|w))$/.test(text)) return text.replace(" ", "");
+  const found = /^(\d{4}-\d\d-\d\d)?(?:[ T]?(\d\d?):(\d\d)(?::(\d\d)(\.\d{1,9})?)?)? ?(Z|UTC|GMT)?(?:([+-])(\d\d?)(?::?([0-5]\d))?)?$/i.exec(text);
+  if (!found?.[1] && !found?.[2]) return null;
+  const [, typedDate, hour = "0", minute = "00", second = "00", fraction = "", utc, sign, zoneHour, zoneMinute = "00"] = found;
+  const zone = sign ? `${sign}${zoneHour.padStart(2, "0")}:${zoneMinute}` : utc ? "Z" : "";
+  const eastMs = sign ? Number(`${sign}${60 * zoneHour + Number(zoneMinute)}`) * 60e3 : 0;
+  const date = typedDate ?? (zone ? new Date(Date.now() + eastMs).toISOString().slice(0, 10) : formatDate(Date.now()));
+  const instant = new Date(`${date}T${hour.padStart(2, "0")}:${minute}:${second}${zone}`);
+  // `Date` takes February 30 for a day in March.
+  if (Number.isNaN(instant.getTime()) || !new Date(date).toISOString().startsWith(date)) return null;
+  return instant.toISOString().replace(".000", fraction);
+}
+
 /** Creates an element. `text` sets its text content, function values become event listeners, other entries become attributes. */
 function el(tag, attributes = {}, ...children) {
   const node = document.createElement(tag);

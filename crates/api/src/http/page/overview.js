@@ -159,6 +159,7 @@ class OverviewPage {
       ["CPU", process.cpu_cores === null ? "–" : `${process.cpu_cores.toFixed(2)} cores`], ["Memory", formatBytes(process.resident_bytes)],
       ["Journal", formatBytes(writer.journal_bytes)], ["WAL", formatBytes(writer.wal_bytes)],
       ["Open files", `${formatCount(process.open_fds)} of ${process.max_fds === null ? "∞" : formatCompact(process.max_fds)}`],
+      ["Time zone", formatZone(Date.now())],
     ]);
   }
 

@@ -92,11 +92,10 @@ class StreamDetails {
   storageEntries(info, live) {
     const files = info.logs?.at(-1)?.files;
     const unpublished = info.unpublished_rows ?? live.rows_end - live.published_end;
-    const formatInstant = (micros) => micros && `${formatDate(micros / 1000)} ${formatTime(micros / 1000)}`;
     const entries = [
       ["Stream id", info.stream_id],
-      ["Created", formatInstant(info.created_us)],
-      ["Retired", formatInstant(info.retired_us)],
+      ["Created", info.created_us && formatInstant(info.created_us / 1000)],
+      ["Retired", info.retired_us && formatInstant(info.retired_us / 1000)],
       ["Offsets", info.first_offset && (info.end_offset > info.first_offset ? `${formatCount(info.first_offset)} to ${formatCount(info.end_offset - 1)}` : "no rows")],
       ["Sealed to", formatProgress(files?.sealed_end ?? live.sealed_end, info.unsealed_rows ?? live.rows_end - live.sealed_end)],
       ["Published to", formatProgress(files?.published_end ?? live.published_end, unpublished)],

@@ -14,46 +14,79 @@ function isNumber(column) {
   return types.includes("integer") || types.includes("number") || (column?.anyOf ?? []).some(isNumber);
 }
 
-/** Converts one value of the `column=value` syntax to JSON text for the column's type. Staying in text keeps large integers exact. */
-function filterValue(text, column) {
-  if (text === "null") return text;
-  if (!text.startsWith('"') && isText(column)) return JSON.stringify(text);
-  try {
-    const value = JSON.parse(text);
-    return typeof value === "object" ? JSON.stringify(text) : text;
-  } catch { return JSON.stringify(text); }
+const JSON_NUMBER = /^-?(0|[1-9]\d*)(\.\d+)?(e[+-]?\d+)?$/i;
+/** A name or value in double, single or typographic quotes. Phones type the last kind. */
+const QUOTED = /"(?:[^"\\]|\\.)*"|'(?:[^']|'')*'|[“„][^“”]*[”“]|[‘‚][^‘’]*[’‘]/;
+
+/** Returns the text between the quotes, or null if there are none. */
+function unquote(text) {
+  if (QUOTED.exec(text)?.[0] !== text) return null;
+  if (!text.startsWith('"')) return text.startsWith("'") ? text.slice(1, -1).replaceAll("''", "'") : text.slice(1, -1);
+  try { return JSON.parse(text); } catch { throw new Error(`invalid escape in ${text}`); }
 }
 
-const RANGE_OPERATORS = { ">": "gt", ">=": "gte", "<": "lt", "<=": "lte", "^=": "prefix" };
+/** Converts one value of the `column=value` syntax to JSON text for the column's type. Staying in text keeps large integers exact. */
+function filterValue(text, column) {
+  const quoted = unquote(text), value = quoted ?? text, types = [column?.type ?? []].flat();
+  if (quoted === null && /^[=<>!~^]|["“”]|^['‘’]|['‘’]$/.test(text)) throw new Error(`cannot read the value ${text}; put it in quotes to match exactly this text`);
+  if (text === "null") return text;
+  if (isText(column) || (quoted !== null && !types.length)) return JSON.stringify(value);
+  const literal = types.includes("boolean") ? value.toLowerCase() : value;
+  return JSON_NUMBER.test(literal) || literal === "true" || literal === "false" ? literal : JSON.stringify(value);
+}
 
-/** Finds the JSON Schema of a column, or of a struct field given as `column.field`. */
-const columnAt = (columns, path) => columns?.[path] ?? path.split(".").reduce((parent, name) => parent?.properties?.[name], { properties: columns });
+/** Throws if a column can never equal `value`. The broker accepts such a filter, and matches no row. */
+function checkEquality(name, column, value) {
+  const type = [column?.type ?? []].flat().find((each) => each !== "null");
+  if (value === null || typeof value === "object" || /^(decimal|epoch)/.test(column?.format)) return;
+  const expected = {
+    string: typeof value !== "string" && "text", number: typeof value === "string" && "numbers",
+    integer: (typeof value === "string" || !Number.isInteger(Number(value))) && "integers", boolean: ![true, false, 0, 1].includes(value) && "true or false",
+  }[type];
+  if (expected) throw new Error(`${name} holds ${expected}, and never equals ${JSON.stringify(value)}`);
+}
 
-/**
- * Converts filter input to the JSON text of a `where` parameter, or null if it is empty. Accepts a JSON object, passed through
- * unchanged, or the shorthand `column=value other=a|b price>=10 price<20 name^=prefix`. Throws on a syntax error.
- */
-function filterText(input, columns) {
-  const text = input.trim();
-  if (!text) return null;
-  if (text.startsWith("{")) {
-    try { JSON.parse(text); } catch (error) { throw new Error(`invalid JSON: ${error.message}`); }
-    return text;
-  }
+/** The operators of the shorthand, and their names in a filter. Equality has none. */
+const FILTER_OPERATORS = { "==": "", ">=": "gte", "=>": "gte", "<=": "lte", "=<": "lte", "^=": "prefix", "=": "", ">": "gt", "<": "lt" };
+
+/** Finds the JSON Schema of a column, or of a struct field or map value given as `column.field`. */
+const columnAt = (columns, path) => columns?.[path]
+  ?? path.split(".").reduce((parent, name) => parent?.properties?.[name] ?? parent?.additionalProperties, { properties: columns });
+
+/** Converts the shorthand `column=value other=a|b price>=10 price<20 name^=prefix` to JSON text. */
+function shorthandFilter(text, columns) {
   const where = new Map();
-  const valuePattern = /"(?:[^"\\]|\\.)*"|[^\s,|]+/g;
-  const term = new RegExp(String.raw`\s*,?\s*([^\s=<>^,{}"]+)\s*([<>^]?=|[<>])\s*((?:${valuePattern.source})(?:\|(?:${valuePattern.source}))*)`, "y");
+  const valuePattern = new RegExp(String.raw`(?:${QUOTED.source})(?![^\s,|])|[^\s,|]+`, "g");
+  const operators = ["!=", "<>", ...Object.keys(FILTER_OPERATORS)].join("|").replace("^", "\\^");
+  const term = new RegExp(String.raw`\s*(?:,|and\s|&&)?\s*(${QUOTED.source}|[^\s=<>^!,{}"]+)\s*(${operators})\s*((?:${valuePattern.source})(?:\|(?:${valuePattern.source}))*)`, "iy");
   while (term.lastIndex < text.length) {
     const from = term.lastIndex;
     const found = term.exec(text);
     if (!found) throw new Error(`expected column=value at “${text.slice(from).trim()}”`);
-    const [, column, operator, raw] = found, earlier = where.get(column);
-    if (earlier && (operator === "=" || !Array.isArray(earlier))) throw new Error(`${column} appears twice; use ${column}=a|b to match either value`);
-    const parsed = raw.match(valuePattern).map((value) => filterValue(value, columnAt(columns, column)));
+    const column = unquote(found[1]) ?? found[1], operator = FILTER_OPERATORS[found[2]], earlier = where.get(column);
+    if (operator === undefined) throw new Error(`there is no operator ${found[2]}; list the wanted values, as in ${column}=a|b`);
+    if (earlier && (!operator || !Array.isArray(earlier))) throw new Error(`${column} appears twice; use ${column}=a|b to match either value`);
+    const parsed = found[3].match(valuePattern).map((value) => filterValue(value, columnAt(columns, column)));
     const value = parsed.length === 1 ? parsed[0] : `[${parsed}]`;
-    where.set(column, operator === "=" ? value : [...earlier ?? [], `"${RANGE_OPERATORS[operator]}":${value}`]);
+    where.set(column, operator ? [...earlier ?? [], `"${operator}":${value}`] : value);
   }
   return `{${[...where].map(([column, value]) => `${JSON.stringify(column)}:${Array.isArray(value) ? `{${value}}` : value}`)}}`;
+}
+
+/**
+ * Converts filter input to the JSON text of a `where` parameter, or null if it is empty. Accepts a JSON object, passed through
+ * unchanged, or the shorthand. Throws on a syntax error, and on a value of the wrong type.
+ */
+function filterText(input, columns) {
+  const text = input.trim();
+  if (!text) return null;
+  const json = text.startsWith("{") ? text : shorthandFilter(text, columns);
+  let where;
+  try { where = JSON.parse(json); } catch (error) { throw new Error(`invalid JSON: ${error.message}`); }
+  for (const [name, values] of Object.entries(where)) {
+    for (const value of [values].flat()) checkEquality(name, columnAt(columns, name), value);
+  }
+  return json;
 }
 
 /** Parses JSON, wrapping integers beyond 2^53 in `JSON.rawJSON` so that `JSON.stringify` reproduces them exactly. */
@@ -78,11 +111,12 @@ function rowHead(fields, columns) {
     el("th", { scope: "col", class: numeric(title) ? "n" : null, text: title })));
 }
 
-/** Builds the cells for [offset, timestamp, values]. `dated` adds the date to the timestamp. */
-function rowCells([offset, ts, row], fields, columns, dated = false) {
+/** Builds the cells for [offset, timestamp, values]. */
+function rowCells([offset, ts, row], fields, columns) {
   const cells = [
     el("td", { class: "key", text: offset === null ? "–" : String(offset) }),
-    el("td", { class: "key", text: typeof ts === "number" ? `${dated ? `${formatDate(ts / 1000)} ` : ""}${formatTime(ts / 1000, true)}` : "–" }),
+    typeof ts === "number"
+      ? el("td", { class: "key instant" }, el("span", { text: formatDate(ts / 1000) }), ` ${formatZonedTime(ts / 1000, true)}`) : el("td", { class: "key", text: "–" }),
   ];
   if (!fields) return [...cells, el("td", { text: formatCell(row) })];
   return [...cells, ...fields.map((field) => {
@@ -135,21 +169,28 @@ class TailPanel {
     this.pause(false);
     this.from = byId("tail-from").value;
     byId("tail-since-field").hidden = byId("tail-until-field").hidden = this.from !== "since";
-    const input = byId("tail-where");
-    let where = null;
-    try { where = filterText(input.value, this.columns); } catch (error) {
-      input.setAttribute("aria-invalid", "true");
-      this.setStatus(`Filter: ${error.message}`, "bad");
+    const problem = this.readForm();
+    if (problem) {
+      this.setStatus(problem, "bad");
       this.emptyText = "Not subscribed.";
-      this.draw();
-      return;
-    }
-    input.removeAttribute("aria-invalid");
-    this.where = where;
-    const field = (id) => (this.from === "since" ? byId(id).value.trim() : "");
-    Object.assign(this, { since: field("tail-since"), until: field("tail-until"), projection: splitColumns(byId("tail-columns").value) });
-    this.subscribe(this.start());
+    } else this.subscribe(this.start());
     this.draw();
+  }
+
+  /** Reads the filter, the times and the projection. Marks an invalid field and describes its problem, or returns "". */
+  readForm() {
+    let problem = "";
+    try { this.where = filterText(byId("tail-where").value, this.columns); } catch (error) { problem = `Filter: ${error.message}`; }
+    setInvalid(byId("tail-where"), problem !== "");
+    for (const bound of ["since", "until"]) {
+      const field = byId(`tail-${bound}`), text = this.from === "since" ? field.value.trim() : "";
+      this[bound] = text && timeParameter(text);
+      setInvalid(field, this[bound] === null);
+      if (this[bound] === null) problem ||= TIME_HINT;
+    }
+    this.untilText = byId("tail-until").value.trim();
+    this.projection = splitColumns(byId("tail-columns").value);
+    return problem;
   }
 
   /** `start` holds the option that selects the first row, if any. */
@@ -166,7 +207,7 @@ class TailPanel {
       onMessage: ({ text }) => this.onFrame(text),
       onRetry: (error) => this.setStatus(`${streamErrorText(error)} · reconnecting…`, "warn"),
       onError: (error) => this.onError(error),
-      onEnd: () => { this.setStatus(`Complete: ${pluralize(this.received, "row")} before ${this.until}`, "good"); this.emptyText = "No rows."; this.flushDraw(); },
+      onEnd: () => { this.setStatus(`Complete: ${pluralize(this.received, "row")} before ${this.untilText}`, "good"); this.emptyText = "No rows."; this.flushDraw(); },
     });
   }
 
@@ -274,7 +315,16 @@ class TailPanel {
     }
     this.drawn = newest.length ? { rows: this.rows, greeting: this.greeting } : null;
     this.receivedAtLastDraw = this.received;
+    this.showLimit();
     if (newest.length && !this.projection.length) this.onRow(newest[0]);
+  }
+
+  /** Says so if the table omits rows that were received. */
+  showLimit() {
+    byId("tail-limit").hidden = this.received <= TAIL_ROWS;
+    setText(byId("tail-limit-text"), `Showing the newest ${TAIL_ROWS} of the ${formatCount(this.received)} rows received.`);
+    byId("tail-history").hidden = !this.greeting?.durable;
+    setAttribute(byId("tail-history"), "href", streamHref(this.name, "history"));
   }
 
   drawRow(text, fields, fresh) {
