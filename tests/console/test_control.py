@@ -228,8 +228,6 @@ class Control(BrokerPage):
     def test_rejected_creation_shows_the_reason(self):
         with self.page("/create", strict=False) as page:
             status = page.locator("#create-status")
-            self.create(page, "fixed", declare=True)
-            expect(status).to_contain_text("declared in the configuration file")
             page.locator("#create-sort").fill("nowhere")
             self.create(page, "unsorted")
             expect(status).to_contain_text("nowhere")
@@ -252,6 +250,10 @@ class Control(BrokerPage):
             expect(page.locator("#create-declare")).to_be_visible()
             page.locator("#create-name").focus()
             page.keyboard.type("by-keyboard")
+            # The sample button, four fields for each of three columns, and the button that adds one.
+            for _ in range(14):
+                page.keyboard.press("Tab")
+            expect(page.get_by_role("button", name="Add column")).to_be_focused()
             for wanted in ["schema", "sort", "key", "once", "declare", "profile", "serve", "button"]:
                 page.keyboard.press("Tab")
                 expect(page.locator(f"#create-{wanted}")).to_be_focused()

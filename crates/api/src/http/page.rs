@@ -1,5 +1,7 @@
 //! The console page and the JavaScript client that it imports, both embedded in the binary.
 
+pub(crate) mod sample_schema;
+
 use axum::body::Body;
 use axum::http::header::{
     ACCESS_CONTROL_ALLOW_ORIGIN, CACHE_CONTROL, CONTENT_SECURITY_POLICY, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
@@ -36,6 +38,7 @@ const SCRIPT: &str = concat!(
     include_str!("page/settings.js"),
     include_str!("page/stream.js"),
     include_str!("page/streams.js"),
+    include_str!("page/column_editor.js"),
     include_str!("page/create.js"),
     include_str!("page/overview.js"),
     include_str!("page/access.js"),

@@ -225,12 +225,12 @@ class MigrationForm {
   /** Describes the migration to `columns`, which is null if only the broker can resolve them. */
   changes(columns) {
     if (columns === null) return ["Replaces the columns with those of this schema, which the broker checks."];
-    const before = new Map(describeColumns(this.info.orderedSchema)), after = new Map(columns);
-    const inWords = (type) => type.replace(/^(.*)\?$/, "nullable $1");
+    const inWords = ({ name, type, nullable, constraints }) => [name, `${nullable ? "nullable " : ""}${type}${constraints && ` with ${constraints}`}`];
+    const before = new Map(describeColumns(this.info.orderedSchema).map(inWords)), after = new Map(columns.map(inWords));
     const changes = [
-      ...columns.filter(([name]) => !before.has(name)).map(([name, type]) => `Adds column ${name} (${inWords(type)}).`),
-      ...columns.filter(([name, type]) => before.has(name) && before.get(name) !== type)
-        .map(([name, type]) => `Changes column ${name} from ${inWords(before.get(name))} to ${inWords(type)}.`),
+      ...[...after].filter(([name]) => !before.has(name)).map(([name, type]) => `Adds column ${name} (${type}).`),
+      ...[...after].filter(([name, type]) => before.has(name) && before.get(name) !== type)
+        .map(([name, type]) => `Changes column ${name} from ${before.get(name)} to ${type}.`),
       ...[...before.keys()].filter((name) => !after.has(name)).map((name) => `Drops column ${name}.`),
     ];
     if (!changes.length && formatSchema(parseOrdered(this.editor.value)) !== formatSchema(this.info.orderedSchema)) changes.push("Changes the order or the keywords of the columns.");

@@ -49,9 +49,12 @@ class StreamDetails {
     this.tiles = new SummaryTiles(byId("stream-tiles"), [["rate", "Rows"], ["end", "Next offset"], ["subscribers", "Subscribers"],
       ["lag", "Lag"], ["size", "Size"], ["rejected", "Rejected frames"]]);
     this.columns = new KeyedTable(byId("columns-table"), [
-      { title: "Name", class: "code wrap", text: ([name]) => name },
-      { title: "Type", class: "code wrap", text: ([, type]) => type.replace(/\?$/, "") },
-      { title: "Nullable", text: ([, type]) => (type.endsWith("?") ? "yes" : "no") },
+      { title: "Name", class: "code wrap", text: ({ name }) => name },
+      { title: "Type", class: "code wrap", make: () => el("span", {}, el("span"), el("small", { class: "constraints" })), fill: (cell, { type, constraints }) => {
+        setText(cell.firstChild.firstChild, type);
+        setText(cell.firstChild.lastChild, constraints);
+      } },
+      { title: "Nullable", text: ({ nullable }) => (nullable ? "yes" : "no") },
     ]);
     this.logs = new KeyedTable(byId("logs-table"), [
       { title: "Location", class: "wrap", make: (table, log) => {
@@ -80,7 +83,7 @@ class StreamDetails {
 
     const denial = session.adminDenialReason("control.read", info.name);
     const columns = describeColumns(info.orderedSchema);
-    this.columns.update(columns, ([name]) => name, info.orderedSchema === undefined ? `Showing the columns ${denial}.` : "No schema. Rows may be any JSON object.");
+    this.columns.update(columns, ({ name }) => name, info.orderedSchema === undefined ? `Showing the columns ${denial}.` : "No schema. Rows may be any JSON object.");
     const roles = [["key:", info.key], ["sorted by", info.sort_by]].filter(([, names]) => names?.length);
     setText(byId("columns-aside"), roles.map(([role, names]) => `${role} ${names.join(", ")}`).join(" · "));
     setDetails(byId("storage-details"), isDurable ? this.storageEntries(info, live) : [["Rows", "sent to connected subscribers and not stored"]]);
