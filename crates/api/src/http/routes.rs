@@ -32,6 +32,7 @@ use super::forward::{ForwardError, Forwarder, accept_forwarded};
 use super::forwarded_prefix::ForwardedPrefix;
 use super::monitoring::health::{BrokerReadiness, BrokerReadinessChannel};
 use super::monitoring::{metrics, quotas, stats};
+use super::page::sample_schema::{self, SAMPLE_SCHEMA_PATH};
 use super::response::{
     HttpServerError, authentication_required, error_envelope, internal_error, json, json_chunked, method_not_allowed,
     not_found, text, with_content_type, with_header,
@@ -491,7 +492,7 @@ pub fn is_reserved_path(path: &str) -> bool {
 /// Returns the name of the built-in route that serves `path`, not counting the statistics.
 fn route_of(path: &str) -> Option<&'static str> {
     match path {
-        "/" | console::HISTORY_PATH | page::CLIENT_MODULE_PATH => Some("console"),
+        "/" | console::HISTORY_PATH | SAMPLE_SCHEMA_PATH | page::CLIENT_MODULE_PATH => Some("console"),
         "/metrics" => Some("metrics"),
         TICKETS_PATH | ACCESS_PATH => Some("access"),
         QUERY_PATH => Some("query"),
@@ -550,6 +551,8 @@ fn router(settings: &HttpSettings) -> Router<WeakHttpDispatcherRef> {
         );
     let managed = settings.registry.is_managed();
     if settings.console {
+        let infer = post(sample_schema::respond).fallback(|| async { method_not_allowed("POST") });
+        router = router.route(SAMPLE_SCHEMA_PATH, infer);
         router = router.route("/", get(move || async move { page::console(managed) })).route(
             console::HISTORY_PATH,
             get(|State(app): State<WeakHttpDispatcherRef>, caller: AuthenticatedHttpCaller| async move {
