@@ -1,12 +1,16 @@
 // Publish panel: sends rows to the selected stream and lists the broker's recent replies.
 
 const MAX_REPLIES = 20;
+/** A reply can arrive between the two clicks of a double click, so the same text is not sent again for this long. */
+const REPEAT_GUARD_MS = 600;
 
 class PublishForm {
   constructor() {
-    Object.assign(this, { name: null, publisher: null, controller: new AbortController(), edited: false });
+    Object.assign(this, { name: null, publisher: null, controller: new AbortController(), edited: false, sending: null });
     byId("publish-form").addEventListener("submit", (event) => { event.preventDefault(); this.send(); });
-    byId("publish-row").addEventListener("input", () => { this.edited = true; this.validate(); });
+    byId("publish-button").addEventListener("click", (event) => event.detail > 1 && event.preventDefault());
+    byId("publish-button").addEventListener("keydown", (event) => event.repeat && event.key === "Enter" && event.preventDefault());
+    byId("publish-row").addEventListener("input", () => { this.edited = true; this.setSending(null); this.validate(); });
   }
 
   /** Selects a stream and prefills the editor with `row` (JSON text), unless the user has edited it. */
@@ -41,7 +45,20 @@ class PublishForm {
 
   async send() {
     const text = this.validate();
-    if (text === null) return;
+    if (text === null || this.sending !== null) return;
+    const sending = Promise.all([this.publish(text), new Promise((done) => setTimeout(done, REPEAT_GUARD_MS))]);
+    this.setSending(sending);
+    await sending;
+    if (this.sending === sending) this.setSending(null);
+  }
+
+  /** Unlike `disabled`, `aria-disabled` leaves the keyboard focus on the button. */
+  setSending(sending) {
+    this.sending = sending;
+    setAttribute(byId("publish-button"), "aria-disabled", sending !== null);
+  }
+
+  async publish(text) {
     const { signal } = this.controller;
     // Report a failure at once, instead of publishing the row at some later time.
     if (!this.publisher || this.publisher.isClosed) {
@@ -58,6 +75,7 @@ class PublishForm {
 
   close() {
     this.controller.abort();
+    this.setSending(null);
     Object.assign(this, { name: null, publisher: null, controller: new AbortController() });
   }
 

@@ -26,6 +26,15 @@ function describeRetention(maxAgeUs, maxBytes) {
   return limits.filter(Boolean).join(", ") || "forever";
 }
 
+/** A longer retention does not bring back the rows that have expired already. */
+const pendingDeletionText = (floor) => (floor ? `Rows below offset ${formatCount(floor)} have expired already, and will still be deleted.` : "");
+
+/** Describes a retention in sentences. `verb` is "are" or "will be". */
+function retentionSentences(verb, maxAgeUs, maxBytes, pendingFloor) {
+  const rows = pendingFloor ? `Rows from offset ${formatCount(pendingFloor)}` : "Rows";
+  return `${pendingDeletionText(pendingFloor)} ${rows} ${verb} kept: ${describeRetention(maxAgeUs, maxBytes)}.`.trim();
+}
+
 /** Explains why an action on the stored rows of a stream is unavailable, or returns "". */
 function unavailableReason(activity, action, info) {
   const denial = session.adminDenialReason(action, info.name);
@@ -128,7 +137,8 @@ class RetentionForm {
     setInvalid(this.size, Number.isNaN(bytes));
     const problem = Number.isNaN(seconds) ? "The age must be from 1s to 100 years, with the unit s, m, h or d."
       : Number.isNaN(bytes) ? "The size must be from 1B to 1024TiB, with a unit such as MB, GB or GiB." : "";
-    setStatus(byId("retain-status"), problem || `Rows are kept: ${describeRetention(this.info.retention_us, this.info.retention_bytes)}.`, problem && "bad");
+    const { retention_us, retention_bytes, pending_floor } = this.info;
+    setStatus(byId("retain-status"), problem || retentionSentences("are", retention_us, retention_bytes, pending_floor), problem ? "bad" : pending_floor && "warn");
     const changes = {
       ...(formatLimit(seconds, UNIT_SECONDS) === this.shown.age ? {} : { max_age_us: seconds && seconds * 1e6 }),
       ...(formatLimit(bytes, UNIT_BYTES) === this.shown.size ? {} : { max_bytes: bytes }),
@@ -142,17 +152,19 @@ class RetentionForm {
     if (!changes) return;
     const request = { stream: name, ...changes };
     const { max_age_us = retention_us, max_bytes = retention_bytes } = changes;
-    const text = [`Rows will be kept: ${describeRetention(max_age_us, max_bytes)}.`], hasLimit = Boolean(max_age_us || max_bytes);
+    const { result: planned, error: previewError } = await runAdmin("retain", { ...request, dry_run: true });
+    if (!this.form.checkVisibility() || this.info.name !== name) return;
+    const pendingFloor = planned ? planned.pending_floor : this.info.pending_floor, hasLimit = Boolean(max_age_us || max_bytes);
+    const text = [retentionSentences("will be", max_age_us, max_bytes, pendingFloor)];
     if (hasLimit) {
-      const { result, error } = await runAdmin("retain", { ...request, dry_run: true });
-      if (!this.form.checkVisibility() || this.info.name !== name) return;
-      const effect = result?.preview ? `Rows below offset ${formatCount(result.preview.floor)} expire now.` : "No rows expire now.";
-      text.push(error ? `The preview failed: ${error}` : `${effect} Expired rows are deleted and cannot be recovered.`);
+      const effect = planned?.preview?.floor > (pendingFloor ?? 0) ? `Rows below offset ${formatCount(planned.preview.floor)} expire now.`
+        : pendingFloor ? "More rows can expire after that deletion." : "No rows expire now.";
+      text.push(previewError ? `The preview failed: ${previewError}` : `${effect} Expired rows are deleted and cannot be recovered.`);
     }
     confirmDialog.open({ title: `Change the retention of ${displayName(name)}?`, text, button: "Set retention", danger: hasLimit, run: async () => {
       const { result, error } = await runAdmin("retain", request);
       if (error) return error;
-      showToast(`Retention of ${displayName(name)}: ${describeRetention(result.retention_us, result.retention_bytes)}.`);
+      showToast(`Retention of ${displayName(name)}: ${describeRetention(result.retention_us, result.retention_bytes)}. ${pendingDeletionText(result.pending_floor)}`.trim());
       this.edited = false;
       this.onChanged();
     } });

@@ -75,7 +75,7 @@ class StreamDetails {
     const bytes = isDurable ? sumOfFiles("bytes") ?? live.file_bytes ?? null : null, files = sumOfFiles("files") ?? live.files;
     const detail = (text) => (sampled ? text : "no live metrics");
     this.tiles.set("rate", sampled ? [formatCompact(live.rows_per_s), "/s"] : ["–"], detail(`${formatBytes(live.bytes_per_s)}/s`));
-    this.tiles.set("end", [info.end_offset >= 1e9 ? formatCompact(info.end_offset) : formatCount(info.end_offset)], detail(`last row: ${formatAge(live.last_send_age_s)}`));
+    this.tiles.set("end", [info.end_offset >= 1e9 ? formatCompact(info.end_offset) : formatCount(info.end_offset)], detail(`last row: ${lastRowText(live)}`));
     this.tiles.set("subscribers", [formatCount(live.subscribers)], detail(pluralize(live.publishers, "publisher")));
     this.tiles.set("lag", [formatCount(live.lag_frames), sampled && "frames"], detail(`${pluralize(live.queued_rows, "row")} queued`));
     this.tiles.set("size", bytes === null ? ["–"] : scaleToUnit(bytes, BYTE_UNITS), bytes === null ? "" : pluralize(files, "Parquet file"));
@@ -105,8 +105,9 @@ class StreamDetails {
       ["Journal from", formatProgress(live.evicted_end)],
       ["Publishing lag", live.unpublished_s !== undefined && live.unpublished_s !== null && (unpublished > 0 ? formatDuration(Math.max(1, live.unpublished_s)) : "none"),
         unpublished > 0 && live.unpublished_s > PUBLISH_LAG_WARNING_S && "warn"],
-      ["Retention", info.retention_us !== undefined && describeRetention(info.retention_us, info.retention_bytes)],
-      ["Pending deletion", info.pending_floor && `rows below offset ${formatCount(info.pending_floor)}`],
+      ["Retention", info.retention_us !== undefined
+        && `${describeRetention(info.retention_us, info.retention_bytes)}${info.pending_floor ? `, from offset ${formatCount(info.pending_floor)}` : ""}`],
+      ["Pending deletion", info.pending_floor && `rows below offset ${formatCount(info.pending_floor)}`, "warn"],
       ["Maintenance", live.table_error ? `${live.table_error} (${formatAge(live.table_error_age_s)})` : live.durable && "ok", live.table_error && "warn"],
     ];
     return entries.some(([, text]) => text) ? entries : [["Details", "unavailable"]];

@@ -13,6 +13,12 @@ function describeProblem({ state, error }) {
   return state === "failed" ? `is out of service: ${error ?? "see the broker's log output"}` : "";
 }
 
+/** The age of a sampled stream's last row. Only a durable stream can tell that it never had one. */
+function lastRowText({ last_send_age_s: age = null, end_offset }) {
+  if (age !== null) return formatAge(age);
+  return end_offset === 1 ? "never" : "–";
+}
+
 /** Polls the list of streams, because a metric sample holds only the busiest of those that are being served. */
 class StreamDirectory {
   constructor(onChange) {
@@ -70,8 +76,8 @@ const STREAM_COLUMNS = {
   subscribers: { title: "Subscribers", class: "wide", number: true, text: (item) => formatCount(item.subscribers) },
   publishers: { title: "Publishers", class: "minor", number: true, text: (item) => formatCount(item.publishers) },
   lag: { title: "Lag", hint: "Lag of the slowest subscriber, in frames", number: true, fill: (cell, item) => fillLag(cell, item.lag_frames) },
-  size: { title: "Size", hint: "Size of the Parquet files", class: "minor", number: true, text: (item) => formatBytes(item.durable ? item.file_bytes : null) },
-  last: { title: "Last row", class: "minor", number: true, text: (item) => (item.last_send_age_s === undefined ? "–" : formatAge(item.last_send_age_s)) },
+  size: { title: "Size", hint: "Size of the Parquet files of all tables", class: "minor", number: true, text: (item) => formatBytes(item.durable ? item.file_bytes : null) },
+  last: { title: "Last row", class: "minor", number: true, text: lastRowText },
 };
 
 class StreamsPage {
