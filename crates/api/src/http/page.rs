@@ -30,6 +30,7 @@ const SCRIPT: &str = concat!(
     include_str!("page/tables.js"),
     include_str!("page/samples.js"),
     include_str!("page/tail.js"),
+    include_str!("page/example_row.js"),
     include_str!("page/connect.js"),
     include_str!("page/rows.js"),
     include_str!("page/publish.js"),

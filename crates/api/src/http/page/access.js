@@ -12,6 +12,7 @@ function grantsText(grants) {
 class AccessPage {
   constructor() {
     Object.assign(this, { node: byId("view-access"), section: "access" });
+    this.poller = new Poller(ACCESS_POLL_MS, (isCurrent) => this.load(isCurrent));
     const grants = { title: "Permissions", class: "wrap", text: (item) => grantsText(item.grants) };
     this.principals = new KeyedTable(byId("principals-table"), [
       { title: "Principal", text: (item) => item.name },
@@ -39,18 +40,21 @@ class AccessPage {
       ["Principal", anonymous ? "anonymous" : principal ?? "–"],
       ["Permissions", grantsText(grants)],
       ["Managing streams", !policy && (session.adminDenial || "allowed")],
-      ["Expires", expires && `${formatDate(expires * 1000)} ${formatTime(expires * 1000)}`],
+      ["Expires", expires && formatInstant(expires * 1000)],
     ]);
     const notice = !policy ? "Authentication is disabled: any client that can reach this broker may read, publish and view statistics. Start the broker with --policy to require credentials."
       : !session.canOnAllStreams("control.read") ? "Listing principals and keys requires control.read on *."
         : session.adminDenial && `Listing principals and keys ${session.adminDenial}.`;
     setNotice(byId("access-notice"), notice);
-    if (!notice) this.load();
+    if (!notice) this.poller.start();
   }
 
-  async load() {
+  leave() { this.poller.stop(); }
+
+  async load(isCurrent) {
     const [principals, keys] = [await this.fetchAll("principals"), await this.fetchAll("keys")];
-    if (!principals || !keys) return;
+    if (!principals || !keys || !isCurrent()) return;
+    setNotice(byId("access-notice"), "");
     byId("access-lists").hidden = false;
     this.principals.update(principals.items, (item) => item.name);
     this.keys.update(keys.items, (item) => item.id);

@@ -6,6 +6,7 @@ const pages = {
   sql: new SqlPage(), connections: new ConnectionsPage(), access: new AccessPage(), missing: { node: byId("view-missing"), enter() {} },
 };
 let currentPage = null;
+const accessPoller = new Poller(ACCESS_POLL_MS, () => session.refresh());
 
 /** Parses a fragment such as `#/streams?q=btc` or `#/streams/trades/history` into {page, query, name, tab}. */
 function parseRoute(fragment) {
@@ -47,7 +48,9 @@ session.onChange(() => {
   currentPage?.leave?.();
   currentPage = null;
   confirmDialog.close();
+  accessPoller.stop();
   if (session.locked) return;
+  accessPoller.start();
   samples.restart();
   navigate(false);
 });

@@ -4,7 +4,7 @@
 /** The path below which a proxy serves the broker, without a trailing slash. */
 const PATH_PREFIX = location.pathname.replace(/\/+$/, "");
 const ACCESS_PATH = "/v1/access", TICKETS_PATH = "/v1/tickets", ADMIN_PATH = "/v1/admin/";
-const ACCESS_RETRY_MS = 2000, MAX_TIMER_MS = 2 ** 31 - 1;
+const ACCESS_RETRY_MS = 2000, ACCESS_POLL_MS = 3000, MAX_TIMER_MS = 2 ** 31 - 1;
 /** Default inactivity timeout of an HTTP request; longer than the broker's own request timeouts. */
 const REQUEST_TIMEOUT_MS = 50000;
 
@@ -55,6 +55,8 @@ class Session {
 
   get signedIn() { return this.authorization !== null; }
 
+  get usesPassword() { return this.authorization?.startsWith("Basic ") ?? false; }
+
   showSignIn(message, cancellable = false) {
     byId("content").hidden = byId("menu").hidden = byId("account").hidden = true;
     this.listeners.forEach((listener) => listener());
@@ -90,7 +92,7 @@ class Session {
     if (this.access.policy && !this.can("control.read")) return;
     const { status } = await this.send("POST", `${ADMIN_PATH}status`, { headers: this.authorization ? { Authorization: this.authorization } : {} });
     if (status === 404) this.adminDenial = "requires the broker's control_listen address";
-    else if (!this.access.policy && (status === 401 || status === 403)) this.adminDenial = "requires a policy, or a direct connection to a broker on loopback";
+    else if (!this.access.policy && (status === 401 || status === 403)) this.adminDenial = "requires a policy, or a direct connection from the broker's own user on its host";
   }
 
   async open() {
@@ -119,10 +121,14 @@ class Session {
     this.showSignIn(message);
   }
 
-  /** Reloads the caller's grants after a failed WebSocket connection. */
+  /** Reloads the caller's grants, and reopens the page if a new policy has changed them. */
   async refresh() {
-    const { status, body } = await this.request("GET", ACCESS_PATH);
-    if (status === 200) this.access = body;
+    const { access } = this, { status, body } = await this.request("GET", ACCESS_PATH);
+    const rights = ({ policy, principal, grants }) => JSON.stringify([policy, principal, grants]);
+    if (status !== 200 || this.locked || access !== this.access || rights(body) === rights(access)) return;
+    this.access = body;
+    if (body.policy && body.principal === null) this.showSignIn("This broker now requires credentials.");
+    else await this.open();
   }
 
   /** Whether the cached grants allow `action` on a stream. */

@@ -29,8 +29,8 @@ async function describeWithoutAdminApi(name, detailed) {
   const response = await session.request("GET", streamApiPath(name));
   if (response.body?.error?.code === "stream_not_durable") return { info: { name, state: "live_only", end_offset: null } };
   if (response.status !== 200) return response.status === 404 ? { missing: true } : { error: errorText(response) };
-  const { id, state, endOffset, schema } = response.body;
-  const info = { name, state, stream_id: id, end_offset: endOffset, schema, orderedSchema: parseOrdered(response.text).schema ?? null };
+  const { id, state, endOffset, schema, validator } = response.body;
+  const info = { name, state, stream_id: id, end_offset: endOffset, schema, validator, orderedSchema: parseOrdered(response.text).schema ?? null };
   const retention = detailed ? await session.request("GET", `${streamApiPath(name)}/retention`) : {};
   if (retention.status !== 200) return { info };
   const { maxAgeS, maxBytes = null, firstOffset, pendingFloor } = retention.body;
@@ -116,14 +116,19 @@ class StreamDetails {
 
 class StreamPage {
   constructor() {
-    Object.assign(this, { node: byId("view-stream"), section: "streams", name: null, tab: null, info: null, lastRow: null });
+    Object.assign(this, { node: byId("view-stream"), section: "streams", name: null, tab: null, info: null, example: null });
     const endOffsetOf = () => this.info?.end_offset ?? null;
     this.poller = new Poller(STREAM_POLL_MS, (isCurrent) => this.load(isCurrent));
     const reload = () => this.name === null || this.poller.start();
     this.details = new StreamDetails();
-    this.tail = new TailPanel(endOffsetOf, (text) => this.onRow(text));
-    this.tail.onGreeting = ({ end_offset }) => { this.info.end_offset = end_offset ?? null; this.showPublishForm(); };
-    this.tail.onStreamChanged = ({ end_offset }) => { this.info.end_offset = end_offset ?? null; this.lastRow = null; reload(); };
+    this.tail = new TailPanel(endOffsetOf, (text) => this.example?.offer(text) && this.showPublishForm());
+    this.tail.onGreeting = (greeting) => {
+      this.info.end_offset = greeting.end_offset ?? null;
+      // With a projection, the greeting has only some of the columns.
+      if (!this.tail.projection.length) this.example.adoptSchema(greeting);
+      this.showPublishForm();
+    };
+    this.tail.onStreamChanged = ({ end_offset }) => { this.info.end_offset = end_offset ?? null; reload(); };
     this.publish = new PublishForm();
     this.history = new HistoryPanel(endOffsetOf);
     this.connections = new ConnectionsPanel(byId("tab-connections"), false);
@@ -152,23 +157,25 @@ class StreamPage {
   leave() {
     this.poller.stop();
     this.closePanels();
-    Object.assign(this, { name: null, info: null, lastRow: null });
+    Object.assign(this, { name: null, info: null, example: null });
   }
 
   closePanels() {
-    for (const panel of [this.tail, this.publish, this.history, this.connections]) panel.close();
+    for (const panel of [this.tail, this.publish, this.history, this.connections, this.example]) panel?.close();
   }
 
   async load(isCurrent) {
     const { name, tab } = this;
-    const { info, missing, error } = await describeStream(name, tab === "details" || tab === "settings");
+    const { info, missing, error } = await describeStream(name, ["details", "snippets", "settings"].includes(tab));
     if (!isCurrent()) return;
     const notice = byId("stream-notice");
     if (error) { setNotice(notice, `Cannot load the stream: ${error}`, "bad"); return; }
     const identity = (stream) => JSON.stringify([stream?.stream_id, stream?.state, stream?.schema]);
-    if (identity(info) !== identity(this.info) || this.history.unavailable) {
-      this.lastRow = null;
-      this.history.close();
+    const hasChanged = this.info === null || identity(info) !== identity(this.info);
+    if (hasChanged || this.history.unavailable) this.history.close();
+    if (hasChanged && !missing) {
+      this.example?.close();
+      this.example = new StreamExample(info.orderedSchema);
     }
     this.info = missing ? null : info;
     if (missing) {
@@ -185,19 +192,8 @@ class StreamPage {
     if (sampled && this.info) this.info.end_offset = sampled.end_offset;
   }
 
-  /** Uses the first received row that fits the current columns as the example in the publish form and the snippets. */
-  onRow(text) {
-    if (this.lastRow !== null) return;
-    // Slice the row out of the [offset,timestamp,row] frame text. Parsing it would round large integers.
-    const row = text.slice(text.indexOf("{"), text.lastIndexOf("}") + 1);
-    const { columns } = this.tail, names = (object) => Object.keys(object).sort().join();
-    if (columns && names(JSON.parse(row)) !== names(columns)) return;
-    this.lastRow = row;
-    this.showPublishForm();
-  }
-
   showPublishForm() {
-    this.publish.show(this.name, this.lastRow ?? JSON.stringify(exampleRow(this.tail.columns)));
+    this.publish.show(this.name, this.example.text);
   }
 
   render() {
@@ -206,14 +202,14 @@ class StreamPage {
     for (const other of STREAM_TABS) byId(`tab-${other}`).hidden = info === null || other !== tab;
     this.showTags();
     if (info === null) return;
-    const sampled = samples.latest?.byName.get(name), durable = info.state !== "live_only", columns = info.schema?.properties ?? null;
+    const sampled = samples.latest?.byName.get(name), columns = info.schema?.properties ?? null;
     if (tab === "details") this.details.render(info, sampled);
     if (tab === "tail" && this.tail.name === null) { this.tail.show(name, columns); this.showPublishForm(); }
     if (tab === "history") { this.history.show(name, info.state); this.history.checkForNewRows(); }
     if (tab === "connections") this.connections.show(name);
     if (tab === "snippets") {
-      const stream = { name, durable, end_offset: info.end_offset, max_replay: sampled?.max_replay };
-      this.snippets.show(stream, this.lastRow ?? JSON.stringify(exampleRow(columns)), samples.latest?.stats_path);
+      this.example.load(info, () => this.render());
+      this.snippets.show({ ...info, max_replay: sampled?.max_replay }, this.example, samples.latest?.stats_path);
     }
   }
 
