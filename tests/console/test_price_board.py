@@ -1,7 +1,9 @@
-"""examples/price_board.html, opened as a file, against the demo."""
+"""examples/price_board.html and the page of the browser guide, opened as files, against the demo."""
 
 import json
+import re
 import subprocess
+from pathlib import Path
 
 from playwright.sync_api import expect
 
@@ -21,6 +23,47 @@ class PriceBoard(Page):
     @classmethod
     def setUpClass(cls):
         cls.open_browser()
+
+    def stopped_demo(self) -> Demo:
+        """Returns a demo that has an address, is not running, and gets a new data root at each start."""
+        demo = Demo(BINARY, keeps_root=False)
+        self.addCleanup(demo.folder.cleanup)
+        demo.start()
+        self.addCleanup(demo.kill)
+        demo.stop()
+        return demo
+
+    def test_waits_for_the_broker_and_follows_a_new_stream(self):
+        demo = self.stopped_demo()
+        page = self.browser.new_page()
+        self.addCleanup(page.close)
+        page.set_default_timeout(WAIT_MS)
+        page.goto(f"{(REPOSITORY / 'examples/price_board.html').as_uri()}?url=ws://{demo.address}/trades")
+        expect(page.locator("#status")).to_have_text(f"cannot reach {demo.address}, retrying")
+        for _ in range(2):
+            count = page.evaluate(COUNTERS)[0]
+            demo.start()
+            expect(page.locator("#status")).to_have_text("live")
+            page.wait_for_function(f"{COUNTERS}[0] > {count + 50}")
+            expect(page.locator("article")).to_have_count(8)
+            demo.stop()
+            expect(page.locator("#status")).to_contain_text("reconnecting")
+
+    def test_guide_page_waits_for_the_broker_and_follows_a_new_stream(self):
+        demo = self.stopped_demo()
+        html = re.search(r"```html file=prices.html\n(.*?)```", (REPOSITORY / "docs/guides/browser.md").read_text(), re.DOTALL)[1]
+        path = Path(demo.folder.name) / "prices.html"
+        path.write_text(html.replace("127.0.0.1:8765", demo.address))
+        page = self.browser.new_page()
+        self.addCleanup(page.close)
+        page.goto(path.as_uri())
+        prices = page.locator("#prices")
+        expect(prices).to_contain_text("retrying")
+        for _ in range(2):
+            page.evaluate("prices.textContent = ''")
+            demo.start()
+            expect(prices).to_contain_text("BTC-USD")
+            demo.stop()
 
     def test_resumes_across_a_restart_without_a_gap(self):
         demo = Demo(BINARY)
