@@ -37,8 +37,8 @@ use streamcast_streams::{
     new_registry, recover_registry,
 };
 use streamcast_sys::{
-    BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment, enable_throttle, lower_thread_priority,
-    try_pin_current_thread,
+    BackgroundNiceLevel, BrokerTelemetry, NodeStatus, ThreadCpuAssignment, Watched, enable_throttle,
+    lower_thread_priority, try_pin_current_thread,
 };
 
 use self::http_setup::{start_console_sampler, start_http};
@@ -68,6 +68,7 @@ type ShardThread = JoinHandle<std::io::Result<()>>;
 pub(crate) struct RunningBroker {
     addresses: Vec<SocketAddr>,
     plan: ThreadCpuAssignment,
+    node: Arc<Watched<NodeStatus>>,
     telemetry: Arc<BrokerTelemetry>,
     http: HttpServerHandle,
     peers: Vec<ShardHandle<SessionInboxMessage>>,
@@ -159,6 +160,7 @@ impl RunningBroker {
             lake: Arc::clone(&lake),
             registry: registry.clone(),
             waiters: waiters.clone(),
+            node: Arc::clone(&telemetry.node),
             replication: replication.as_ref().map(|node| node.state() as _),
         };
         let streams = Arc::new(StreamManager::new(config.clone(), parts));
@@ -198,6 +200,7 @@ impl RunningBroker {
         let mut broker = Self {
             addresses: sockets.addresses.clone(),
             plan,
+            node: Arc::clone(&telemetry.node),
             telemetry,
             http,
             peers,
@@ -276,6 +279,7 @@ impl RunningBroker {
         let context = |shard: usize| SessionDependencies {
             shard,
             streams: Arc::clone(table),
+            node: Arc::clone(&self.node),
             jobs: self.writer.sender(),
             shares_core: self.plan.shards[shard] == self.plan.writer,
             readers: self.readers.handle(),

@@ -23,7 +23,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("seek", &["proto", "sys", "journal"]),
     ("session", &["proto", "sys", "auth", "shards", "journal", "table", "seek"]),
     ("streams", &["proto", "sys", "auth", "config", "shards", "journal", "store", "table", "lake", "seek", "session"]),
-    ("api", &["proto", "sys", "auth", "shards", "journal", "session", "streams"]),
+    ("api", &["proto", "sys", "auth", "shards", "journal", "table", "session", "streams"]),
     ("perf", &[]),
 ];
 

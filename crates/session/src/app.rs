@@ -250,7 +250,7 @@ impl PubSubSessionHandler {
         id: ConnId,
         (parsed, run): (Result<RequestTarget, InvalidRequestTarget>, PublisherProcessIdentity),
     ) -> Result<(), WebSocketCloseReason> {
-        if self.stopping || self.context.telemetry.replication.is_unavailable.load(Relaxed) {
+        if self.stopping || self.context.node.get().is_log_unavailable {
             return Err(self.stop_reason());
         }
         let target = parsed.map_err(|bad| WebSocketCloseReason::BadRequest { detail: bad.detail })?;

@@ -6,7 +6,7 @@ use streamcast_auth::Authenticator;
 use streamcast_journal::{JobSender, ReaderPoolHandle};
 use streamcast_seek::SeekHandle;
 use streamcast_shards::{ShardCommand, ShardInboxSender};
-use streamcast_sys::BrokerTelemetry;
+use streamcast_sys::{BrokerTelemetry, NodeStatus, Watched};
 
 use crate::message::SessionInboxMessage;
 use crate::relay::RelayInterestSender;
@@ -21,6 +21,8 @@ pub struct SessionDependencies {
     pub shard: usize,
     /// The streams that the broker serves, shared by all threads.
     pub streams: Arc<SharedServedStreams>,
+    /// The role of this node.
+    pub node: Arc<Watched<NodeStatus>>,
     /// Job queue of the journal writer.
     pub jobs: JobSender,
     /// Whether the writer runs on this shard's core.

@@ -158,7 +158,7 @@ impl PubSubSessionHandler {
         id: ConnId,
         head: &mut UpgradeRequest,
     ) -> UpgradeDecision {
-        if self.context.hands_off_upgrades || self.context.telemetry.replication.is_follower.load(Acquire) {
+        if self.context.hands_off_upgrades || self.context.node.get().is_follower() {
             return UpgradeDecision::HandOff;
         }
         if self.context.relay.is_some() {

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use streamcast_journal::{AdminJob, WriterJob};
 use streamcast_proto::{OffsetQueryParam, PublisherProcessIdentity, RequestTarget, WebSocketCloseReason};
 use streamcast_shards::{ConnId, ShardCommand};
+use streamcast_sys::NodeRole;
 
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
 use crate::message::SessionInboxMessage;
@@ -26,17 +27,16 @@ pub(super) struct PendingRefusals {
 
 impl PubSubSessionHandler {
     fn is_replicated(&self) -> bool {
-        self.context.telemetry.replication.epoch.load(Relaxed) != 0
+        self.context.node.get().is_replicated()
     }
 
     /// The close reason for a stream or broker that stops. If another node may take the client, it is 1013, because
     /// 1001 ends a plain client's loop without an error.
     pub(super) fn stop_reason(&self) -> WebSocketCloseReason {
-        let replication = &self.context.telemetry.replication;
-        let is_node_affected =
-            self.stopping || replication.is_unavailable.load(Relaxed) || replication.is_follower.load(Relaxed);
+        let node = self.context.node.get();
+        let is_node_affected = self.stopping || node.is_log_unavailable || node.is_follower();
         match self.is_replicated() && is_node_affected {
-            _ if self.context.relay.is_some() => WebSocketCloseReason::UpstreamUnavailable,
+            _ if node.role == NodeRole::Relay => WebSocketCloseReason::UpstreamUnavailable,
             true => WebSocketCloseReason::LeaderUnavailable,
             false => WebSocketCloseReason::StreamStopping,
         }
@@ -44,7 +44,7 @@ impl PubSubSessionHandler {
 
     /// Whether this node would refuse `target` for a reason that a later leader might not have.
     pub(super) fn needs_leadership_check(&self, target: &RequestTarget) -> bool {
-        if !self.is_replicated() || self.stopping || self.context.telemetry.replication.is_unavailable.load(Relaxed) {
+        if !self.is_replicated() || self.stopping || self.context.node.get().is_log_unavailable {
             return false;
         }
         let Some(stream) = self.streams.find(&target.name) else { return true };
@@ -57,7 +57,7 @@ impl PubSubSessionHandler {
 
     /// Decides on `target` after a leadership check that begins from now on.
     pub(super) fn defer_refusal(&mut self, engine: &mut PubSubShardEngine, id: ConnId, target: RequestTarget) {
-        let is_follower = self.context.telemetry.replication.is_follower.load(Relaxed);
+        let is_follower = self.context.node.get().is_follower();
         if is_follower || self.refusals.waiting.len() >= MAX_WAITING_REFUSALS {
             return self.refuse(engine, id, &WebSocketCloseReason::LeaderUnavailable);
         }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender};
 use streamcast_proto::{OffsetQueryParam, ReplayStartPosition, Schema};
 use streamcast_seek::KeyIndex;
-use streamcast_sys::{BudgetReservation, MemoryConsumer, SharedMemoryBudget, StreamCounters};
+use streamcast_sys::{BudgetReservation, ChangeSignal, MemoryConsumer, SharedMemoryBudget, StreamCounters};
 
 use crate::erasure::HighestErasedOffset;
 
@@ -459,6 +459,8 @@ impl ServedStreamsSnapshot {
 pub struct SharedServedStreams {
     version: AtomicU64,
     current: std::sync::Mutex<Arc<ServedStreamsSnapshot>>,
+    /// Signals each new snapshot.
+    pub changes: ChangeSignal,
     /// Number of erasures across all streams.
     pub(super) erasures: AtomicU64,
     /// Memory of the streams' schemas. Changed only while `current` is locked.
@@ -472,6 +474,7 @@ impl SharedServedStreams {
     pub fn new(table: ServedStreamsSnapshot) -> Self {
         Self {
             version: AtomicU64::new(1),
+            changes: ChangeSignal::default(),
             current: std::sync::Mutex::new(Arc::new(table)),
             erasures: AtomicU64::new(0),
             schemas: None,
@@ -511,6 +514,7 @@ impl SharedServedStreams {
         *current = Arc::new(change(&current));
         self.charge_schemas(&current);
         self.version.fetch_add(1, Ordering::Release);
+        self.changes.notify();
         Arc::clone(&current)
     }
 

@@ -19,6 +19,7 @@ mod disk;
 mod failpoints;
 mod histogram;
 mod memory_budget;
+mod node_status;
 mod pem;
 mod relay_counters;
 mod replication_counters;
@@ -28,6 +29,7 @@ mod subscriber_lag;
 mod telemetry;
 mod throttling;
 mod tls_roots;
+mod watched;
 mod writeback;
 
 pub use allocator::{AccountingAllocator, charge_allocations};
@@ -46,6 +48,7 @@ pub use disk::{
 pub use failpoints::failpoint;
 pub use histogram::{Log2Histogram, LogLinearHistogramBuckets};
 pub use memory_budget::{BudgetReservation, MemoryConsumer, SharedMemoryBudget, WAITING_READER_BYTES};
+pub use node_status::{NodeRole, NodeStatus};
 pub use pem::{
     KeyPairError, PemFileError, TlsConfigError, add_trust_anchors, load_certificates, parse_certificates, read_pem_file,
 };
@@ -60,4 +63,5 @@ pub use telemetry::{
 };
 pub use throttling::{ThrottlePriority, enable_throttle, throttle, with_priority};
 pub use tls_roots::{crypto_provider, install_crypto_provider, system_root_certificates, tls_client_config};
+pub use watched::{ByteState, ChangeSignal, Watched};
 pub use writeback::{IncrementalWriteback, IncrementalWritebackWriter, copy_with_writeback};

@@ -12,9 +12,11 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::disk::DiskCounters;
 use crate::histogram::Log2Histogram;
 use crate::memory_budget::SharedMemoryBudget;
+use crate::node_status::NodeStatus;
 use crate::relay_counters::{RelayCounters, UpstreamLinkStatus};
 use crate::replication_counters::ReplicationCounters;
 use crate::subscriber_lag::SubscriberLagState;
+use crate::watched::Watched;
 
 /// Log lines dropped because standard error did not accept them. A static, because logging starts before the broker.
 pub static LOST_LOG_LINES_TOTAL: AtomicU64 = AtomicU64::new(0);
@@ -109,6 +111,8 @@ pub struct BrokerTelemetry {
     pub disk: DiskCounters,
     /// The memory budget and its use.
     pub memory: Arc<SharedMemoryBudget>,
+    /// The node's role, for reporting. Code that decides by it has its own reference.
+    pub node: Arc<Watched<NodeStatus>>,
     /// Progress of the replication log.
     pub replication: ReplicationCounters,
     /// Upstream connections of a relay.
@@ -132,6 +136,7 @@ impl BrokerTelemetry {
             writer: WriterCounters::default(),
             disk: DiskCounters::default(),
             memory: Arc::default(),
+            node: Arc::default(),
             replication: ReplicationCounters::default(),
             relay: RelayCounters::default(),
             max_connections: AtomicU64::new(0),

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::{FutureExt as _, TryStreamExt as _};
 use serde::de::DeserializeOwned;
@@ -25,9 +25,6 @@ use crate::config::StreamConfig;
 
 /// Maximum wait for a stream that is paused, for example by a migration.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Interval at which a paused stream is looked up again.
-pub(super) const PAUSE_POLL: Duration = Duration::from_millis(10);
 
 /// The services that keep the data root open. Only the broker's own threads hold them, so that a handle neither keeps
 /// files open after a shutdown nor drops a Tokio runtime in the caller's async code.
@@ -115,19 +112,27 @@ impl BrokerLink {
 
     /// Looks up a served stream, and waits while it is paused.
     pub(super) async fn find(&self, name: &str) -> Result<Arc<ServedStream>, StreamError> {
-        let started = Instant::now();
-        loop {
-            self.check_running()?;
-            let table = self.table.current();
-            match table.find(name).filter(|_| !is_internal_stream(name)) {
-                Some(served) => return Ok(Arc::clone(served)),
-                None if !table.is_reserved(name) => return Err(StreamError::NotFound(name.to_owned())),
-                None if started.elapsed() > PAUSE_TIMEOUT => {
-                    return Err(StreamError::Unavailable(format!("stream {name:?} is out of service")));
-                }
-                None => self.sleep(PAUSE_POLL).await?,
-            }
+        self.check_running()?;
+        if let Some(found) = look_up(&self.table, name) {
+            return found;
         }
+        let table = Arc::clone(&self.table);
+        let name = name.to_owned();
+        self.run(async move |_| {
+            let found = tokio::time::timeout(PAUSE_TIMEOUT, table.changes.wait_for(|| look_up(&table, &name))).await;
+            found.map_err(|_| StreamError::Unavailable(format!("stream {name:?} is out of service")))?
+        })
+        .await
+    }
+}
+
+/// Returns `None` while the stream is paused.
+fn look_up(table: &SharedServedStreams, name: &str) -> Option<Result<Arc<ServedStream>, StreamError>> {
+    let table = table.current();
+    match table.find(name) {
+        Some(served) if !is_internal_stream(name) => Some(Ok(Arc::clone(served))),
+        _ if table.is_reserved(name) => None,
+        _ => Some(Err(StreamError::NotFound(name.to_owned()))),
     }
 }
 

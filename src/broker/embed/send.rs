@@ -15,7 +15,6 @@ use streamcast_sys::now_us;
 
 use super::blocking::block_on;
 use super::error::StreamError;
-use super::handle::PAUSE_POLL;
 use super::stream::StreamHandle;
 
 /// Interval at which a backpressured send checks for capacity.
@@ -93,7 +92,6 @@ impl StreamHandle {
             let max_bytes = served.settings.max_message_bytes.min(self.link.table.current().limits.transport_max_bytes);
             let rows = parse(&served, frame, max_bytes).inspect_err(|_| count_refused(&served))?;
             if !self.reserve(&served, &rows).await? {
-                self.link.sleep(PAUSE_POLL).await?;
                 continue;
             }
             let Some(journal_id) = served.journal_id else {
@@ -104,9 +102,7 @@ impl StreamHandle {
             };
             match self.commit(&served, journal_id, rows).await {
                 // The stream was paused meanwhile. Validate the rows again, because its schema may change.
-                Err(StreamError::CommitFailed(_)) if served.counters.is_stopping.load(SeqCst) => {
-                    self.link.sleep(PAUSE_POLL).await?;
-                }
+                Err(StreamError::CommitFailed(_)) if served.counters.is_stopping.load(SeqCst) => {}
                 Err(StreamError::CommitFailed(_)) if self.link.waiters.is_stopping() => {
                     return Err(StreamError::Stopped);
                 }

@@ -20,11 +20,14 @@ use tokio::sync::mpsc;
 
 use super::blocking::block_on;
 use super::error::StreamError;
-use super::handle::{BrokerServices, PAUSE_POLL};
+use super::handle::BrokerServices;
 use super::stream::StreamHandle;
 
 /// Duration of one wait for new rows.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Pause before a read that found no memory is repeated.
+const BUSY_DELAY: Duration = Duration::from_millis(10);
 
 /// The first row of a subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -140,8 +143,9 @@ impl StreamHandle {
         match self.link.run(read).await? {
             Ok(page) => Ok(Some(page)),
             // The next read waits for a paused stream, or reports that it has gone.
-            Err(error) if error.kind == ErrorKind::Busy || served.counters.is_stopping.load(SeqCst) => {
-                self.link.sleep(PAUSE_POLL).await.map(|()| Some((Page::new(), from)))
+            Err(_) if served.counters.is_stopping.load(SeqCst) => Ok(Some((Page::new(), from))),
+            Err(error) if error.kind == ErrorKind::Busy => {
+                self.link.sleep(BUSY_DELAY).await.map(|()| Some((Page::new(), from)))
             }
             Err(error) => self.link.check_running().and(Err(read_error(error, from))),
         }

@@ -9,7 +9,7 @@ use streamcast_client::RowFrame;
 use streamcast_proto::{EncodedFrameBatch, GreetingFrame, OPCODE_TEXT, Schema, push_frame, timestamp_of_frame};
 use streamcast_session::{ServedStream, SessionInboxMessage, ShardInterest, send_commit};
 use streamcast_streams::{ServedStreamConstructorArgs, served_stream, stream_settings};
-use streamcast_sys::{StreamCounters, UpstreamLinkStatus, now_us};
+use streamcast_sys::{ChangeSignal, StreamCounters, UpstreamLinkStatus, now_us};
 
 use super::cache::RowSegment;
 use super::node::{RelayNode, lock};
@@ -17,9 +17,6 @@ use super::range::SharedSnapshot;
 use super::replay::UpstreamReplays;
 use super::upstream::{UpstreamConnection, UpstreamError, UpstreamGroup, UpstreamRequest};
 use crate::config::StreamConfig;
-
-/// Interval at which a request polls for the stream to reach its offset.
-const CATCH_UP_POLL: Duration = Duration::from_millis(5);
 
 /// The part of a stream's state that changes together with the messages to the shards.
 struct FanOutState {
@@ -39,6 +36,8 @@ pub(super) struct RelayedStream {
     /// Number of times that rows may have been erased. Rows that were fetched before the last time are not cached.
     pub erasures: AtomicU64,
     fan_out: Mutex<FanOutState>,
+    /// Signals that the frontier has advanced, or the stream has stopped.
+    progress: ChangeSignal,
     pub replays: UpstreamReplays,
     pub snapshot: SharedSnapshot,
 }
@@ -87,6 +86,7 @@ impl RelayedStream {
             server: AtomicUsize::new(connection.server),
             erasures: AtomicU64::new(0),
             fan_out: Mutex::new(FanOutState { frontier, shards: Vec::new() }),
+            progress: ChangeSignal::default(),
             replays: UpstreamReplays::default(),
             snapshot: SharedSnapshot::default(),
         });
@@ -100,6 +100,7 @@ impl RelayedStream {
     pub(super) fn stop(&self, node: &RelayNode) {
         let served = &self.served;
         served.counters.is_stopping.store(true, SeqCst);
+        self.progress.notify();
         // Shards still need the entry of a live-only stream, for the backpressure of the rows in their inboxes.
         node.table.change(|table| match served.durable() {
             true => table.without(&served.name).with_tombstone(served),
@@ -148,12 +149,9 @@ impl RelayedStream {
 
     /// Waits until the frontier is at least `offset`.
     pub(super) async fn reach(&self, offset: i64, timeout: Duration) -> Result<(), UpstreamError> {
-        let deadline = Instant::now() + timeout;
-        while self.frontier() < Some(offset) {
-            if self.is_stopped() || Instant::now() >= deadline {
-                return Err(UpstreamError::Unavailable(format!("this relay has not reached offset {offset}")));
-            }
-            tokio::time::sleep(CATCH_UP_POLL).await;
+        let settled = self.progress.wait_for(|| (self.frontier() >= Some(offset) || self.is_stopped()).then_some(()));
+        if tokio::time::timeout(timeout, settled).await.is_err() || self.frontier() < Some(offset) {
+            return Err(UpstreamError::Unavailable(format!("this relay has not reached offset {offset}")));
         }
         Ok(())
     }
@@ -219,6 +217,7 @@ impl RelayedStream {
         for &shard in &fan_out.shards {
             send_commit(&node.inboxes[shard], max_inbox_bytes, vec![(served.index, Arc::clone(&block))], Vec::new());
         }
+        self.progress.notify();
     }
 
     /// Releases the snapshot and the replay connections that are no longer useful.

@@ -116,6 +116,7 @@ impl LogApplier {
                 self.state.lock().has_stream_changes |= has_changes;
             }
             self.state.telemetry.replication.position.store(follower.position().slot, Relaxed);
+            self.state.news.notify();
             if is_more {
                 continue;
             }

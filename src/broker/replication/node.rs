@@ -14,7 +14,7 @@ use streamcast_lake::{GroupMembership, TableMaintenanceService};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_replication::{Follower, Group, Leader, LogPosition};
 use streamcast_streams::StreamManager;
-use streamcast_sys::{BackgroundNiceLevel, ThreadCpuAssignment, failpoint, try_pin_current_thread};
+use streamcast_sys::{BackgroundNiceLevel, NodeRole, ThreadCpuAssignment, failpoint, try_pin_current_thread};
 use tokio::runtime::Runtime;
 
 use super::checkpointer::Checkpointer;
@@ -92,7 +92,7 @@ impl ReplicationNode {
     /// Makes this node a follower, which applies the log from [`Self::attach`] on.
     pub(super) fn follow(&mut self, follower: Follower) {
         let counters = &self.state.telemetry.replication;
-        counters.is_follower.store(true, Relaxed);
+        self.state.set_role(NodeRole::Follower);
         counters.epoch.store(follower.epoch(), Relaxed);
         counters.position.store(follower.position().slot, Relaxed);
         self.state.set_leader(follower.leader());
@@ -115,7 +115,7 @@ impl ReplicationNode {
         let (state, sequence) = (Arc::clone(&self.state), journal.replication()?.map_or(0, |it| it.sequence));
         let counters = &state.telemetry.replication;
         counters.epoch.store(leader.epoch(), Relaxed);
-        counters.is_leader.store(!self.is_follower(), Relaxed);
+        state.set_role(if self.is_follower() { NodeRole::TakingOver } else { NodeRole::Leader });
         let mut progress = state.lock();
         (progress.logged_sequence, progress.has_claimed, progress.current_at) = (sequence, true, None);
         drop(progress);
@@ -163,7 +163,7 @@ impl ReplicationNode {
 
     /// Whether this node follows, or has not finished taking over.
     pub(crate) fn is_follower(&self) -> bool {
-        self.state.telemetry.replication.is_follower.load(Relaxed)
+        self.state.node().is_follower()
     }
 
     pub(crate) fn state(&self) -> Arc<ReplicationState> {
@@ -225,9 +225,7 @@ impl ReplicationNode {
         state.inboxes.get_or_init(|| streams.inboxes().to_vec());
         let Some(follower) = self.follower.take() else {
             self.streams.get_or_init(|| Arc::downgrade(streams));
-            let progress = state.lock();
-            state.telemetry.replication.is_follower.store(false, Release);
-            state.telemetry.replication.is_leader.store(!progress.has_ended, Relaxed);
+            state.set_role(NodeRole::Leader);
             return Ok(());
         };
         let (runtime, cores) = (self.runtime.handle().clone(), self.plan.background.clone());
@@ -287,7 +285,9 @@ impl ReplicationNode {
     /// Keeps an unreachable log from blocking the shutdown, and a follower from claiming it.
     pub(crate) fn begin_shutdown(&self) {
         self.journal.limit_waits(SHUTDOWN_WAIT);
-        self.state.lock().has_ended |= self.requests.is_none();
+        if self.requests.is_none() {
+            self.state.end();
+        }
     }
 
     /// Sends the last transactions and releases the log, so that the next leader neither waits nor skips offsets. The
@@ -312,7 +312,7 @@ impl ReplicationNode {
 
 impl Drop for ReplicationNode {
     fn drop(&mut self) {
-        self.state.lock().has_ended = true;
+        self.state.end();
         for thread in self.threads.drain(..) {
             thread.thread().unpark();
             // A panic of the thread was reported by its guard.

@@ -1,7 +1,6 @@
 //! Decides which requests a follower serves itself: subscriptions whose rows are in its journal.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
@@ -11,8 +10,9 @@ use streamcast_journal::{AdminJob, JobSender, ReaderPoolHandle, WriterJob};
 use streamcast_proto::{OffsetQueryParam, ReplayDecision, ReplayStartRequest, RequestTarget, is_internal_stream};
 use streamcast_session::{SharedServedStreams, load_end_offset};
 use tokio::sync::{Mutex, oneshot};
+use tokio::time::timeout;
 
-use super::state::{POLL_INTERVAL, ReplicationState};
+use super::state::ReplicationState;
 
 /// Maximum time for which a request waits for a leader.
 const LEADER_WAIT: Duration = Duration::from_secs(4);
@@ -36,19 +36,13 @@ impl RequestRouter for NodeRouter {
     }
 
     fn confirm_leadership(&self) -> BoxFuture<'_, bool> {
-        let counters = &self.state.telemetry.replication;
-        let unavailable = async {
-            while !counters.is_unavailable.load(Relaxed) {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
         async move {
             // A follower refuses only requests that any node would.
             self.state.is_async()
-                || counters.is_follower.load(Relaxed)
+                || self.state.node().is_follower()
                 || tokio::select! {
                     is_leader = self.check_leadership() => is_leader,
-                    () = unavailable => false,
+                    () = self.state.log_unavailable() => false,
                 }
         }
         .boxed()
@@ -79,27 +73,28 @@ impl NodeRouter {
     }
 
     async fn decide(&self, request: RoutedRequest<'_>) -> Route {
-        let counters = &self.state.telemetry.replication;
-        if counters.is_follower.load(Relaxed)
+        if self.state.node().is_follower()
             && let RoutedRequest::WebSocket(target) = request
             && (is_internal_stream(&target.name) || self.has_rows_for(target).await)
         {
             return Route::Local;
         }
-        let deadline = Instant::now() + LEADER_WAIT;
-        while !counters.is_unavailable.load(Relaxed) {
-            if !counters.is_follower.load(Acquire) {
-                return Route::Local;
-            }
-            // A client that is refused backs off for longer than an election takes, so wait while one is likely.
-            let is_late = Instant::now() >= deadline;
-            match self.state.upstream() {
-                Some((upstream, is_silent)) if is_late || !is_silent => return Route::Forward(upstream),
-                _ if is_late => return Route::Unavailable,
-                _ => tokio::time::sleep(POLL_INTERVAL).await,
-            }
+        // A client that is refused backs off for longer than an election takes, so wait while one is likely.
+        let decided = timeout(LEADER_WAIT, self.state.news.wait_for(|| self.current_route(false))).await;
+        decided.ok().or_else(|| self.current_route(true)).unwrap_or(Route::Unavailable)
+    }
+
+    /// Returns `None` if no leader is known, or if its heartbeats are overdue and `accepts_silent` is false.
+    fn current_route(&self, accepts_silent: bool) -> Option<Route> {
+        let node = self.state.node();
+        if node.is_log_unavailable {
+            return Some(Route::Unavailable);
         }
-        Route::Unavailable
+        if !node.is_follower() {
+            return Some(Route::Local);
+        }
+        let (upstream, is_silent) = self.state.upstream()?;
+        (accepts_silent || !is_silent).then_some(Route::Forward(upstream))
     }
 
     /// Whether a replica can serve `target`. Only the leader may refuse a replay.
@@ -109,9 +104,9 @@ impl NodeRouter {
         let Some(journal_id) = stream.journal_id else { return false };
         let Some(offset) = target.offset.clone() else { return true };
         let end = || load_end_offset(&stream.counters.end_offset).unwrap_or_default();
-        let deadline = Instant::now() + CATCH_UP_WAIT;
-        while matches!(offset, OffsetQueryParam::At(offset) if offset > end()) && Instant::now() < deadline {
-            tokio::time::sleep(POLL_INTERVAL).await;
+        if let OffsetQueryParam::At(offset) = offset {
+            // After a timeout, the readers refuse the offset.
+            let _ = timeout(CATCH_UP_WAIT, self.state.news.wait_for(|| (offset <= end()).then_some(()))).await;
         }
         let (offset, max_replay) = (stream.start_position(offset), stream.settings.max_replay);
         let (reply, decision) = oneshot::channel();

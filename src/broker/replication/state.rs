@@ -13,7 +13,7 @@ use streamcast_replication::NodeIdentity;
 use streamcast_session::SessionInboxMessage;
 use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_streams::ReplicationProgress;
-use streamcast_sys::BrokerTelemetry;
+use streamcast_sys::{BrokerTelemetry, ChangeSignal, NodeRole, NodeStatus, Watched};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 
@@ -33,6 +33,10 @@ const SILENT_HEARTBEATS: u32 = 2;
 pub(crate) struct ReplicationState {
     pub(super) config: ReplicationConfig,
     pub(super) telemetry: Arc<BrokerTelemetry>,
+    /// Only the methods of this type change it.
+    node: Arc<Watched<NodeStatus>>,
+    /// Signals a change of the role or of the leader, a record that was applied, and the end of replication.
+    pub(super) news: ChangeSignal,
     /// Whether this node can serve as a follower. Otherwise it waits at startup, and stops when it is deposed.
     pub(crate) may_follow: bool,
     heartbeat_interval: Duration,
@@ -136,17 +140,46 @@ impl ReplicationState {
         may_follow: bool,
         heartbeat_interval: Duration,
     ) -> Self {
-        let (inboxes, send_now, progress) = (OnceLock::new(), Notify::new(), Mutex::default());
-        Self { config, telemetry, may_follow, heartbeat_interval, inboxes, send_now, progress }
+        Self {
+            config,
+            node: Arc::clone(&telemetry.node),
+            news: ChangeSignal::default(),
+            telemetry,
+            may_follow,
+            heartbeat_interval,
+            inboxes: OnceLock::new(),
+            send_now: Notify::new(),
+            progress: Mutex::default(),
+        }
+    }
+
+    /// The role of this node, and whether it can play it.
+    pub(super) fn node(&self) -> NodeStatus {
+        self.node.get()
+    }
+
+    /// Changes the role. A node that has left its group does not become the leader.
+    pub(super) fn set_role(&self, role: NodeRole) {
+        let progress = self.lock();
+        let is_deposed = role == NodeRole::Leader && progress.has_ended;
+        self.node.update(|status| status.role = if is_deposed { NodeRole::Deposed } else { role });
+        self.news.notify();
+    }
+
+    /// Waits until commits cannot succeed.
+    pub(super) async fn log_unavailable(&self) {
+        self.node.wait_for(|status| status.is_log_unavailable).await;
+    }
+
+    /// Makes the node's threads and tasks stop.
+    pub(super) fn end(&self) {
+        self.lock().has_ended = true;
+        self.news.notify();
     }
 
     /// Runs `work` on the calling thread. Returns `None` if the node stops first.
     pub(super) fn block_on_until_ended<T>(&self, runtime: &Handle, work: impl Future<Output = T>) -> Option<T> {
-        let ended = async {
-            while !self.lock().has_ended {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
+        let ended = self.news.wait_for(|| self.lock().has_ended.then_some(()));
         runtime.block_on(async {
             tokio::select! {
                 biased;
@@ -159,6 +192,7 @@ impl ReplicationState {
     /// Records the node that leads, and closes the connections that were forwarded before.
     pub(super) fn set_leader(&self, node: Option<&NodeIdentity>) {
         self.lock().leader = node.map(|node| RemoteLeader { node: node.clone(), term: watch::Sender::new(()) });
+        self.news.notify();
     }
 
     /// The leader to which a follower forwards requests, and whether its heartbeats are overdue.
@@ -174,7 +208,7 @@ impl ReplicationState {
     /// Asks the broker to release the log to `successor`, unless that is this node. Returns the status before, or `None`
     /// if this node does not lead.
     pub(crate) fn request_handover(&self, successor: Option<String>) -> Option<ReplicationStatus> {
-        let status = self.telemetry.replication.is_leader.load(Relaxed).then_some(self.status())?;
+        let status = (self.node().role == NodeRole::Leader).then_some(self.status())?;
         if successor.as_ref() != Some(&status.node) {
             tracing::info!(to = successor, "handing over the leadership");
             let mut progress = self.lock();
@@ -185,7 +219,8 @@ impl ReplicationState {
 
     /// Sets whether the node can serve. When it no longer can, its clients are sent to other nodes.
     pub(super) fn set_unavailable(&self, is_unavailable: bool) {
-        if !self.telemetry.replication.is_unavailable.swap(is_unavailable, Relaxed) && is_unavailable {
+        if self.node.update(|status| status.is_log_unavailable = is_unavailable) && is_unavailable {
+            self.news.notify();
             for inbox in self.inboxes.get().into_iter().flatten() {
                 inbox.send(ShardCommand::App(SessionInboxMessage::LogUnavailable), 0);
             }
@@ -220,8 +255,11 @@ impl ReplicationState {
         if !std::mem::replace(&mut progress.has_ended, true) {
             progress.failure = Some(error);
         }
-        self.telemetry.replication.is_leader.store(false, Relaxed);
+        if self.node().role == NodeRole::Leader {
+            self.node.update(|status| status.role = NodeRole::Deposed);
+        }
         self.set_unavailable(true);
+        self.news.notify();
     }
 
     pub(crate) fn status(&self) -> ReplicationStatus {
@@ -231,7 +269,7 @@ impl ReplicationState {
             ReplicationMode::Bucket => "bucket",
             ReplicationMode::Etcd(_) => "etcd",
         };
-        let (node, is_leader) = (identity::own_name(&self.config), counters.is_leader.load(Relaxed));
+        let (node, is_leader) = (identity::own_name(&self.config), self.node().role == NodeRole::Leader);
         let remote = self.lock().leader.as_ref().map(|leader| identity::name_of(&leader.node).to_owned());
         ReplicationStatus {
             role: if is_leader { "leader" } else { "follower" }.to_owned(),

@@ -11,7 +11,7 @@ use streamcast_journal::JobSender;
 use streamcast_session::{ReloadableTlsConfig, SessionDependencies, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardHandle};
 use streamcast_streams::{follower_streams, new_registry};
-use streamcast_sys::{BrokerTelemetry, observe_clock};
+use streamcast_sys::{BrokerTelemetry, NodeRole, observe_clock};
 
 use super::health::HEALTH_CHECK_INTERVAL;
 use super::http_setup::{start_console_sampler, start_http};
@@ -52,6 +52,8 @@ impl RunningRelay {
         let groups = UpstreamGroup::load_all(config)?;
         let ProcessSetup { config, plan, telemetry, authenticator, ktls, certificates, certificate_watcher, sockets } =
             ProcessSetup::new(config, &host)?;
+        let node = Arc::clone(&telemetry.node);
+        node.update(|status| status.role = NodeRole::Relay);
         let (peers, inboxes) = create_inboxes(plan.shards.len()).map_err(BrokerError::ThreadSpawn)?;
         let senders: Vec<_> = peers.iter().map(|peer| peer.inbox.clone()).collect();
         let streams = follower_streams(&config, &telemetry);
@@ -67,6 +69,7 @@ impl RunningRelay {
         let context = |shard| SessionDependencies {
             shard,
             streams: Arc::clone(&table),
+            node: Arc::clone(&node),
             jobs: JobSender::disconnected(),
             shares_core: false,
             readers: readers.clone(),

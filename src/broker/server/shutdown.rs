@@ -82,7 +82,7 @@ impl RunningBroker {
             tracing::warn!("a registry operation is unfinished and will resume at the next start");
         }
         // The tables of a node that has lost its replication log belong to the next leader.
-        if is_restart || self.streams.is_follower() || self.telemetry.replication.is_unavailable.load(Relaxed) {
+        if is_restart || self.streams.is_follower() || self.node.get().is_log_unavailable {
             self.lake.stop(Instant::now(), &self.streams.failed_streams());
         } else {
             self.flush_tables(deadline);

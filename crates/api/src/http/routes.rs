@@ -447,7 +447,7 @@ impl HttpRequestDispatcher {
         let streams = self.telemetry.streams();
         let fenced = streams.iter().filter(|stream| stream.is_fenced.load(Relaxed)).count();
         let status = match readiness {
-            BrokerReadiness::Ready if self.telemetry.replication.is_unavailable.load(Relaxed) => {
+            BrokerReadiness::Ready if self.settings.node.get().is_log_unavailable => {
                 return json(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"log_unavailable"}"#.to_owned());
             }
             BrokerReadiness::Ready if self.telemetry.relay.is_cut_off() => {

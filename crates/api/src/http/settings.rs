@@ -8,6 +8,7 @@ use streamcast_auth::{Authenticator, QuotaAccount, QuotaPermit, WebSocketAuthori
 use streamcast_session::{EstablishedTlsSession, ReloadableTlsConfig};
 use streamcast_shards::ConnectionLimit;
 use streamcast_streams::{HttpBatchApiBackend, StreamRegistry, StreamRegistrySettings};
+use streamcast_sys::{NodeStatus, Watched};
 
 use super::host::HostHttpSettings;
 use super::routing::RequestRouter;
@@ -50,6 +51,8 @@ pub struct HttpSettings {
     pub limits: HttpLimits,
     /// Verifies the credentials of incoming HTTP requests.
     pub authenticator: Authenticator,
+    /// The role of this node, on which `/readyz` depends.
+    pub node: Arc<Watched<NodeStatus>>,
     /// The stream registry behind `/control/v1`.
     pub registry: StreamRegistry,
     /// If true, `/control/v1`, `/v1/admin` and `/openapi.json` are served only on the listener passed to
@@ -88,6 +91,7 @@ impl HttpSettings {
             console: true,
             limits: HttpLimits::default(),
             authenticator: Authenticator::public(),
+            node: Arc::default(),
             registry: StreamRegistry::disabled(StreamRegistrySettings::new(1 << 20)),
             has_control_listener: false,
             batches: None,

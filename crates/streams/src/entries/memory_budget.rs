@@ -33,7 +33,7 @@ pub struct GrowableMemoryReservation<'a> {
 }
 
 impl MemoryBudget {
-    pub fn new(bytes: usize) -> Self {
+    pub(crate) fn new(bytes: usize) -> Self {
         let total_units = bytes / UNIT_BYTES;
         Self { free: Arc::new(Semaphore::new(total_units)), total_units }
     }

@@ -29,7 +29,9 @@ const CONSOLE_BACKLOG_BYTES: u64 = 4 << 20;
 
 /// The streams that a broker serves at startup.
 pub struct StartupStreams {
+    /// The streams, including the console's.
     pub table: ServedStreamsSnapshot,
+    /// Index of the console's stream in `table`.
     pub console_index: u32,
 }
 
@@ -284,6 +286,7 @@ pub(crate) fn new_counters(declared: &StreamConfig, record: Option<&JournalStrea
 }
 
 /// The schema, journal record, metadata and counters from which a [`ServedStream`] is built.
+#[expect(missing_docs, reason = "the types of the fields describe them")]
 pub struct ServedStreamConstructorArgs {
     pub schema: Option<Schema>,
     pub record: Option<JournalStreamMetadata>,

@@ -50,7 +50,7 @@ pub struct ReplicaRefresh {
 impl StreamManager {
     /// Whether this node follows, or has not finished taking over.
     pub fn is_follower(&self) -> bool {
-        self.telemetry.replication.is_follower.load(Relaxed)
+        self.node.get().is_follower()
     }
 
     fn replica(&self, name: &str) -> Option<Arc<ServedStream>> {

@@ -22,7 +22,7 @@ use streamcast_lake::{TableMaintenanceService, check_new_stream_location};
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
 use streamcast_session::{ServedStream, ServedStreamsSnapshot, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardInboxSender};
-use streamcast_sys::{BrokerTelemetry, TypeErasedResult};
+use streamcast_sys::{BrokerTelemetry, NodeStatus, TypeErasedResult, Watched};
 
 use super::build::{self, ServedStreamConstructorArgs};
 use super::failed::FailedStreams;
@@ -77,8 +77,9 @@ pub struct StreamManager {
     pub(super) table: Arc<SharedServedStreams>,
     jobs: JobSender,
     inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
-    pub telemetry: Arc<BrokerTelemetry>,
-    pub readers: ReaderPoolHandle,
+    pub(super) node: Arc<Watched<NodeStatus>>,
+    pub(crate) telemetry: Arc<BrokerTelemetry>,
+    pub(crate) readers: ReaderPoolHandle,
     lake: Arc<TableMaintenanceService>,
     /// Number of streams started in this process.
     started: AtomicU64,
@@ -91,7 +92,7 @@ pub struct StreamManager {
     throttle: AdminOperationThrottle,
     pub(super) operations: OperationTracker,
     pub(super) failed: FailedStreams,
-    pub replication: Option<Arc<dyn ReplicationProgress>>,
+    pub(crate) replication: Option<Arc<dyn ReplicationProgress>>,
     pub(super) replica_gate: ReplicaGate,
     /// The settings with which each stream of the control API was last started, without its schema.
     pub(super) managed_settings: Mutex<HashMap<String, StreamConfig>>,
@@ -115,6 +116,7 @@ pub struct StreamManagerParts {
     pub lake: Arc<TableMaintenanceService>,
     pub registry: StreamRegistry,
     pub waiters: CommitWaiters,
+    pub node: Arc<Watched<NodeStatus>>,
     /// `None` unless the broker is replicated.
     pub replication: Option<Arc<dyn ReplicationProgress>>,
 }
@@ -123,7 +125,7 @@ impl StreamManager {
     /// Takes charge of the streams in `parts.table`, which were started with `config`.
     #[must_use]
     pub fn new(config: BrokerConfig, parts: StreamManagerParts) -> Self {
-        let StreamManagerParts { table, jobs, inboxes, telemetry, readers, lake, registry, waiters, replication } =
+        let StreamManagerParts { table, jobs, inboxes, telemetry, readers, lake, registry, waiters, node, replication } =
             parts;
         Self {
             started: AtomicU64::new(config.streams.len() as u64),
@@ -144,6 +146,7 @@ impl StreamManager {
             lake,
             registry,
             waiters,
+            node,
             replication,
         }
     }

@@ -7,7 +7,8 @@ use std::time::{Instant, SystemTime};
 use serde_json::{Map, Value, json};
 use streamcast_proto::is_internal_stream;
 use streamcast_sys::{
-    BrokerTelemetry, ReplicationCounters, ShardCounters, StreamCounters, WebSocketCloseCause, WriterCounters,
+    BrokerTelemetry, NodeRole, NodeStatus, ReplicationCounters, ShardCounters, StreamCounters, WebSocketCloseCause,
+    WriterCounters,
 };
 
 use super::percentile::{HistogramBucketCounts, counts, difference, percentile};
@@ -73,7 +74,7 @@ fn sample_at(
         "shards": shards,
         "writer": writer,
         "closed": closed(telemetry),
-        "replication": describe_replication(&telemetry.replication),
+        "replication": describe_replication(telemetry.node.get(), &telemetry.replication),
         "process": {
             "resident_bytes": process_reading.resident_bytes,
             "cpu_cores": cpu_cores,
@@ -211,18 +212,18 @@ fn describe_writer(
 }
 
 /// Null if replication is off.
-fn describe_replication(counters: &ReplicationCounters) -> Value {
-    let role = match (counters.is_leader.load(Relaxed), counters.is_follower.load(Relaxed)) {
-        (true, _) => "leader",
-        (false, true) => "follower",
-        (false, false) => return Value::Null,
+fn describe_replication(node: NodeStatus, counters: &ReplicationCounters) -> Value {
+    let role = match node.role {
+        NodeRole::Leader => "leader",
+        NodeRole::Follower | NodeRole::TakingOver => "follower",
+        NodeRole::Standalone | NodeRole::Relay | NodeRole::Deposed => return Value::Null,
     };
     json!({
         "role": role,
         "epoch": counters.epoch.load(Relaxed),
         "position": counters.position.load(Relaxed),
         "lag_us": counters.lag_us.load(Relaxed),
-        "unavailable": counters.is_unavailable.load(Relaxed),
+        "unavailable": node.is_log_unavailable,
     })
 }
 

@@ -34,7 +34,7 @@ pub(crate) fn render(
     families.shards(telemetry);
     families.writer(&telemetry.writer);
     families.disk(&telemetry.disk);
-    families.replication(&telemetry.replication);
+    families.replication(telemetry.node.get().role, &telemetry.replication);
     families.relay(&telemetry.relay);
     families.memory(&telemetry.memory);
     families.streams(telemetry);

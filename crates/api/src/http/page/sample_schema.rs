@@ -6,10 +6,10 @@ use axum::http::{Response, StatusCode};
 use serde_json::json;
 use streamcast_auth::AuthAction;
 use streamcast_proto::percent_decode;
+use streamcast_streams::try_spawn_blocking;
 use streamcast_table::{IngestOptions, infer_text_schema};
 use tokio::sync::Semaphore;
 
-use crate::batches::try_spawn_blocking;
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::body::read_body;
 use crate::http::response::{error_envelope, error_envelope_with_message, json};

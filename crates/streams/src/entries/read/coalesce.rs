@@ -46,7 +46,7 @@ pub struct CachedReadPage {
 }
 
 impl CachedReadPage {
-    pub fn new(rows: PageOfRows) -> Arc<Self> {
+    pub(crate) fn new(rows: PageOfRows) -> Arc<Self> {
         Arc::new(Self { read: rows, ..Self::default() })
     }
 

@@ -11,6 +11,7 @@ use crate::entries::service::{BatchApiStreamHandle, HttpBatchApiBackend};
 
 /// The projection of a read. A large one holds filter memory budget until it is dropped.
 pub struct ReadProjection {
+    /// The fields that each row keeps.
     pub fields: RowProjection,
     _permit: Option<OwnedSemaphorePermit>,
 }

@@ -2,13 +2,13 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamcast_sys::ReplicationCounters;
+use streamcast_sys::{NodeRole, ReplicationCounters};
 
 use super::{MetricFamilies, total};
 
 impl MetricFamilies {
-    pub(super) fn replication(&mut self, counters: &ReplicationCounters) {
-        let is_leader = f64::from(u8::from(counters.is_leader.load(Relaxed)));
+    pub(super) fn replication(&mut self, role: NodeRole, counters: &ReplicationCounters) {
+        let is_leader = f64::from(u8::from(role == NodeRole::Leader));
         self.gauge("streamcast_replication_leader", "1 if this node leads a replication group.", is_leader);
         for (name, help, value) in [
             ("streamcast_replication_epoch", "Log slot of the leader's claim.", &counters.epoch),
