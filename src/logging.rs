@@ -1,5 +1,6 @@
 //! Structured logging to standard error: text on a terminal, otherwise one JSON object per line.
 
+use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
@@ -9,10 +10,16 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use serde_json::{Map, Value};
+use streamcast_proto::{json, redact_secrets};
 use streamcast_sys::LOST_LOG_LINES_TOTAL;
+use tracing::field::{Field, Visit};
+use tracing::{Event, Subscriber};
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::field::RecordFields;
-use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+use tracing_subscriber::field::{RecordFields, VisitOutput as _};
+use tracing_subscriber::fmt::FmtContext;
+use tracing_subscriber::fmt::format::{DefaultVisitor, Format, FormatEvent, FormatFields, Json, Writer};
+use tracing_subscriber::registry::LookupSpan;
 
 /// Environment variable with `tracing_subscriber::EnvFilter` directives that refine the log level.
 pub(crate) const LOG_FILTER_ENV: &str = "STREAMCAST_LOG";
@@ -147,8 +154,50 @@ struct EscapingLogFieldFormatter;
 impl<'w> FormatFields<'w> for EscapingLogFieldFormatter {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
         let mut text = String::new();
-        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        let mut visitor = RedactingVisitor(DefaultVisitor::new(Writer::new(&mut text), true));
+        fields.record(&mut visitor);
+        visitor.0.finish()?;
         writer.write_str(&printable(&text))
+    }
+}
+
+/// Removes secrets from the value of a log field. The name of a token's principal, `https://issuer:ann@example.com`, only
+/// looks like a URL with a password.
+fn redact_field<'a>(name: &str, value: &'a str) -> Cow<'a, str> {
+    if matches!(name, "principal" | "owner") { value.into() } else { redact_secrets(value) }
+}
+
+/// Applies [`redact_field`] to the fields of a text line.
+struct RedactingVisitor<'a>(DefaultVisitor<'a>);
+
+impl Visit for RedactingVisitor<'_> {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.0.record_str(field, &redact_field(field.name(), value));
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        self.0.record_debug(field, &format_args!("{}", redact_field(field.name(), &format!("{value:?}"))));
+    }
+}
+
+/// Applies [`redact_field`] to the fields of a JSON line, whose formatter takes no visitor.
+struct RedactingJsonFormat(Format<Json>);
+
+impl<S, N> FormatEvent<S, N> for RedactingJsonFormat
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(&self, context: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+        let mut line = String::new();
+        self.0.format_event(context, Writer::new(&mut line), event)?;
+        let mut fields: Map<String, Value> = json::deserialize(&line).map_err(|_| fmt::Error)?;
+        for (name, value) in &mut fields {
+            if let Value::String(text) = value {
+                *text = redact_field(name, text).into_owned();
+            }
+        }
+        writeln!(writer, "{}", Value::Object(fields))
     }
 }
 
@@ -205,7 +254,8 @@ pub(crate) fn init_logging(level: &str, format: LogFormat) -> Result<(), Logging
         LogFormat::Json => true,
     };
     if json {
-        builder.json().flatten_event(true).with_current_span(false).with_span_list(false).try_init()
+        let format = Format::default().json().flatten_event(true).with_current_span(false).with_span_list(false);
+        builder.json().event_format(RedactingJsonFormat(format)).try_init()
     } else {
         builder.fmt_fields(EscapingLogFieldFormatter).with_ansi(terminal).with_target(false).try_init()
     }

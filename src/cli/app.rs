@@ -74,7 +74,17 @@ pub fn command() -> clap::Command {
 
 /// Parses the process's arguments and runs the command. Invalid arguments exit with code 2.
 pub fn main() -> ExitCode {
-    let app = CommandLine::from_arg_matches(&command().get_matches()).unwrap_or_else(|error| error.exit());
+    let app = match command().try_get_matches().and_then(|matches| CommandLine::from_arg_matches(&matches)) {
+        Ok(app) => app,
+        // clap quotes the invalid argument.
+        Err(error)
+            if error.use_stderr() && streamcast_proto::redact_secrets(&error.to_string()) != error.to_string() =>
+        {
+            super::print::print_stderr(error);
+            return super::exit::CliExitCode::Usage.into();
+        }
+        Err(error) => error.exit(),
+    };
     crate::broker::ignore_sigxfsz();
     silence_caught_decode_panics();
     let handles_signals = |command: &CliCommand| {

@@ -41,7 +41,7 @@ pub(crate) fn print_stdout(text: impl Display) -> CliResult {
 
 /// Prints newline-terminated lines to stderr, ignoring write errors.
 pub(crate) fn print_stderr(text: impl Display) {
-    write_stderr(escape_lines(text));
+    write_stderr(escape_lines(streamcast_proto::redact_secrets(&text.to_string())));
 }
 
 /// Writes to stderr without escaping or a trailing newline, for prompts and progress.

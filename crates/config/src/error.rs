@@ -101,9 +101,11 @@ impl SourceFile<'_> {
         let column = self.text[line_start..start].chars().count() + 1;
         let end = self.text.floor_char_boundary(span.end.min(line_end)).max(start);
         let width = self.text[start..end].trim_end().chars().count().max(1);
-        let excerpt = excerpt(&self.text[line_start..line_end], line, column, width);
+        let source_line = &self.text[line_start..line_end];
+        let has_secret = streamcast_proto::redact_secrets(source_line) != source_line;
+        let excerpt = (!has_secret).then(|| excerpt(source_line, line, column, width));
         let location = ConfigErrorLocation::File { path: self.path.to_owned(), at: Some((line, column)) };
-        ConfigError { location, excerpt: Some(excerpt), ..ConfigError::new(error) }
+        ConfigError { location, excerpt, ..ConfigError::new(error) }
     }
 
     /// Creates a configuration error that points at a 1-based line and byte column, as `serde_json` reports them.

@@ -178,6 +178,8 @@ pub enum ConfigErrorKind {
 
 /// Escapes untrusted text for a message, and cuts it after 60 characters.
 pub(super) fn abbreviate(text: &str) -> String {
+    // A secret cannot be recognized once it has been cut.
+    let text = streamcast_proto::redact_secrets(text);
     let mut shown: String = text.chars().take(60).flat_map(char::escape_debug).collect();
     if text.chars().nth(60).is_some() {
         shown.push('…');

@@ -18,11 +18,16 @@ use miette::Diagnostic;
 /// assert_eq!(PortInUse(80).with_help().to_string(), "port 80 is in use [port_in_use]\nhelp: choose another port");
 /// ```
 pub trait DiagnosticDisplayExt: Diagnostic {
+    /// Returns the message [without secrets](crate::redact_secrets).
+    fn redacted(&self) -> String {
+        crate::redact_secrets(&self.to_string()).into_owned()
+    }
+
     /// Displays `message [code]`, or only the message if the error has no code.
     fn coded(&self) -> impl Display + '_ {
         fmt::from_fn(move |f| match self.code() {
-            Some(code) => write!(f, "{self} [{code}]"),
-            None => write!(f, "{self}"),
+            Some(code) => write!(f, "{} [{code}]", self.redacted()),
+            None => f.write_str(&self.redacted()),
         })
     }
 

@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use miette::Diagnostic;
 use serde::{Deserialize, Serialize};
+use streamcast_proto::DiagnosticDisplayExt as _;
 use utoipa::ToSchema;
 
 /// A read-only SQL query.
@@ -90,7 +91,7 @@ impl SqlError {
         Self {
             status,
             code: error.code().map(|code| code.to_string()).unwrap_or_default(),
-            message: error.to_string(),
+            message: error.redacted(),
             help: error.help().map(|help| help.to_string()),
         }
     }

@@ -1,7 +1,7 @@
 //! Errors of requests for entries (`docs/reference/http-api.md`, "Batch API errors").
 
 use serde_json::{Value, json};
-use streamcast_proto::truncate_detail;
+use streamcast_proto::{redact_secrets, truncate_detail};
 
 /// The class of a [`BatchApiError`], from which a transport chooses its status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl miette::Diagnostic for BatchApiError {
 impl BatchApiError {
     /// Creates an error without details. The message is truncated, because it may quote client input.
     pub fn new(kind: ErrorKind, code: &'static str, message: impl Into<String>) -> Self {
-        Self { kind, code, message: truncate_detail(&message.into()).into_owned(), details: None }
+        Self { kind, code, message: truncate_detail(&redact_secrets(&message.into())).into_owned(), details: None }
     }
 
     /// Attaches a `details` object to the error.

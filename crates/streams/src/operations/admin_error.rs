@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use miette::Diagnostic;
 use serde::{Deserialize, Serialize};
+use streamcast_proto::DiagnosticDisplayExt as _;
 
 /// The class of a failed admin operation. It selects the HTTP status and the command's exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +43,7 @@ impl AdminError {
         Self {
             kind,
             code: error.code().map(|code| code.to_string()),
-            message: error.to_string(),
+            message: error.redacted(),
             help: error.help().map(|help| help.to_string()),
         }
     }
