@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::api_key::is_api_key;
+use streamcast_proto::redact_secrets;
 
 /// Error from loading or saving a policy file or key file. Messages never include secrets.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
@@ -96,20 +96,10 @@ impl AuthError {
     }
 
     pub(super) fn invalid_file(path: &Path, detail: impl Into<String>) -> Self {
-        Self::unusable_file(path, AuthConfigFileError::Contents(redact_secrets(&detail.into())))
+        Self::unusable_file(path, AuthConfigFileError::Contents(redact_secrets(&detail.into()).into_owned()))
     }
 
     pub(super) fn unusable_file(path: &Path, problem: AuthConfigFileError) -> Self {
         Self::InvalidFile { path: path.to_owned(), problem }
     }
-}
-
-/// Redacts Argon2 hashes and API keys from a message. Parse errors quote misplaced values, which may be secrets.
-fn redact_secrets(detail: &str) -> String {
-    let redact = |text: &str| match text.split_once("$argon2") {
-        Some((before, _)) => format!("{before}…"),
-        None if is_api_key(text) => "…".to_owned(),
-        None => text.to_owned(),
-    };
-    detail.split('"').map(redact).collect::<Vec<_>>().join("\"")
 }

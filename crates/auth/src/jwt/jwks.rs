@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, JwkSet, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind};
 use sha2::{Digest as _, Sha256};
-use streamcast_proto::{DiagnosticDisplayExt as _, is_loopback_authority, json};
+use streamcast_proto::{DiagnosticDisplayExt as _, is_loopback_authority, json, redact_secrets};
 use streamcast_sys::{LogRateLimiter, block_on};
 
 use crate::policy::file::{IssuerConfig, read_limited};
@@ -273,8 +273,8 @@ fn fetch(url: &str) -> Result<String, String> {
 
 /// Strips the user, password and query from a URL, for logging.
 fn redact_url(url: &str) -> String {
-    let redact = |url: reqwest::Url| format!("{}{}", url.origin().ascii_serialization(), url.path());
-    reqwest::Url::parse(url).map_or_else(|_| "jwks_url".to_owned(), redact)
+    let redacted = redact_secrets(url);
+    redacted.split('?').next().unwrap_or_default().to_owned()
 }
 
 /// Returns the innermost cause of a reqwest error. The outermost message is only "error sending request" and the URL.
@@ -352,6 +352,6 @@ mod tests {
 
     #[test]
     fn logged_url_omits_credentials_and_query() {
-        assert_eq!(super::redact_url("https://me:pw@id.example:8443/keys?key=k"), "https://id.example:8443/keys");
+        assert_eq!(super::redact_url("https://me:pw@id.example:8443/keys?key=k"), "https://…@id.example:8443/keys");
     }
 }
