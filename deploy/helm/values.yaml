@@ -15,7 +15,7 @@ config: |
   durable = true
 
 auth:
-  # Secret with `policy.toml` and `keys.json`. After changing it, send the broker SIGHUP or restart the pod.
+  # Secret with `policy.toml` and `keys.json`. Changes apply as soon as Kubernetes updates the mounted files.
   secretName: streamcast-auth
   # Set this to false if the secret has no `keys.json`.
   apiKeys: true

@@ -2,6 +2,10 @@
 
 mod certificate_watcher;
 mod commit_dispatch;
+mod admin;
+mod commit_dispatch;
+mod connections;
+mod credential_watcher;
 mod disk_guard;
 mod embed;
 mod error;

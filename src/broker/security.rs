@@ -11,12 +11,12 @@ use streamcast_store::ObjectStoreClient;
 use streamcast_streams::store_config;
 use streamcast_sys::{BackgroundNiceLevel, PanicMonitor, ThreadCpuAssignment};
 
-use super::certificate_watcher::CertificateWatcher;
+use super::credential_watcher::CredentialWatcher;
 use super::error::BrokerError;
 use super::server::enter_background;
 use crate::config::{BrokerConfig, KernelTlsMode};
 
-/// Builds the authenticator for `config`. With a registry but no policy, only loopback clients may use the control API.
+/// Builds the authenticator for `config`. With a registry but no policy, only the broker's user may use the control API.
 /// Credential-checking threads call `init_thread` when they start.
 pub(crate) fn open_authenticator(
     config: &BrokerConfig,
@@ -89,19 +89,32 @@ pub(crate) fn load_certificates(
     Ok(Some(ReloadableTlsConfig::load(&files, for_ktls)?))
 }
 
-/// Starts the thread that reloads changed TLS files, unless TLS is disabled.
-pub(crate) fn watch_certificates(
+/// Starts the threads that reload whichever of the policy, key and TLS files `config` names.
+pub(crate) fn watch_credentials(
+    config: &BrokerConfig,
+    authenticator: &Authenticator,
     certificates: Option<&ReloadableTlsConfig>,
     plan: &ThreadCpuAssignment,
     panic_monitor: &PanicMonitor,
-) -> Result<Option<CertificateWatcher>, BrokerError> {
-    let Some(certificates) = certificates else { return Ok(None) };
-    let (plan, panic_guard) = (plan.clone(), panic_monitor.guard("the certificate watcher"));
-    let init_thread = move || {
-        enter_background(&plan, BackgroundNiceLevel::Maintenance);
-        panic_guard
+) -> Result<CredentialWatcher, BrokerError> {
+    let init_thread = |component| {
+        let plan = plan.clone();
+        let panic_guard = panic_monitor.guard(component);
+        move || {
+            enter_background(&plan, BackgroundNiceLevel::Maintenance);
+            panic_guard
+        }
     };
-    CertificateWatcher::start(certificates.clone(), init_thread).map(Some).map_err(BrokerError::ThreadSpawn)
+    let mut watcher = CredentialWatcher::default();
+    if config.auth.is_enabled() {
+        let init_thread = init_thread("the policy watcher");
+        watcher.watch_policy(authenticator.clone(), init_thread).map_err(BrokerError::ThreadSpawn)?;
+    }
+    if let Some(certificates) = certificates {
+        let init_thread = init_thread("the certificate watcher");
+        watcher.watch_certificates(certificates.clone(), init_thread).map_err(BrokerError::ThreadSpawn)?;
+    }
+    Ok(watcher)
 }
 
 /// Chooses the TLS record layer of an upgraded WebSocket connection.
@@ -125,10 +138,9 @@ pub(crate) fn tls_mode(
 }
 
 /// Reloads the policy and the certificates. A file that fails to load leaves its previous version in effect.
-/// Returns whether the policy was loaded; `certificates` records its own result.
-pub(crate) fn reload(authenticator: &Authenticator, certificates: &Option<ReloadableTlsConfig>) -> bool {
-    let policy = authenticator.reload();
-    match &policy {
+/// `authenticator` and `certificates` record their own results.
+pub(crate) fn reload(authenticator: &Authenticator, certificates: &Option<ReloadableTlsConfig>) {
+    match authenticator.reload() {
         Ok(()) if authenticator.has_policy() => tracing::info!(target: "audit", "policy reloaded"),
         Ok(()) => {}
         Err(error) => {
@@ -143,5 +155,4 @@ pub(crate) fn reload(authenticator: &Authenticator, certificates: &Option<Reload
             tracing::error!(target: "audit", error = %error.coded(), help = error.help_text(), "cannot reload the certificates; the previous ones stay in effect");
         }
     }
-    policy.is_ok()
 }

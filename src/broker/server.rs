@@ -47,7 +47,9 @@ use self::recovery::RecoveredRoot;
 pub(crate) use self::reload::ConfigLoader;
 use self::setup::{ProcessSetup, ShardLauncher};
 use super::certificate_watcher::CertificateWatcher;
+use super::admin::{BrokerAdmin, client_url};
 use super::commit_dispatch::CommitToShardsDispatcher;
+use super::credential_watcher::CredentialWatcher;
 use super::disk_guard::DiskGuard;
 use super::embed::{BrokerHandle, BrokerLink, BrokerServices, HostSettings};
 use super::error::BrokerError;
@@ -86,7 +88,7 @@ pub(crate) struct RunningBroker {
     authenticator: Authenticator,
     lake: Arc<TableMaintenanceService>,
     certificates: Option<ReloadableTlsConfig>,
-    _certificate_watcher: Option<CertificateWatcher>,
+    _credential_watcher: CredentialWatcher,
     stop_timeout: Duration,
     watchdog: DataRootWatchdog,
     admin_socket: Option<AdminSocketPath>,
@@ -109,7 +111,7 @@ impl RunningBroker {
             let problem = ConfigErrorKind::InvalidRelay("only the commands `serve` and `relay` can run a relay");
             return Err(ConfigValueError::new(ConfigKey::Relay, &problem).into());
         }
-        let ProcessSetup { config, plan, telemetry, authenticator, ktls, certificates, certificate_watcher, sockets } =
+        let ProcessSetup { config, plan, telemetry, authenticator, ktls, certificates, credential_watcher, sockets } =
             ProcessSetup::new(config, &host)?;
         let (config, shards) = (&config, plan.shards.len());
         let reader_threads = limits::reader_threads(config, &plan);
@@ -217,7 +219,7 @@ impl RunningBroker {
             authenticator,
             lake,
             certificates,
-            _certificate_watcher: certificate_watcher,
+            _credential_watcher: credential_watcher,
             stop_timeout: config.stop_timeout,
             admin_socket: None,
             disk_guard,

@@ -179,7 +179,7 @@ class FailedFsyncTests(SyncTraceCase):
         self.assertIn("fsync(", self.stderr_of(*unseen, *retain, code=0))
 
     def test_keys_add_reports_change_despite_failed_fsync(self):
-        self.assertIn("SIGHUP", self.stderr_of(*self.failing(self.top), BINARY, "keys", "add", "somebody", "--file", self.top / "keys.json"))
+        self.assertIn("key_file_not_synced", self.stderr_of(*self.failing(self.top), BINARY, "keys", "add", "somebody", "--file", self.top / "keys.json"))
 
     def test_new_stream_is_not_blocked_by_own_claim_after_failed_fsync(self):
         broker = LakeBroker(head=f'[registry.profiles.far]\nrevision = "1"\npublished = "file://{self.top}"')

@@ -114,8 +114,12 @@ impl ApiKeyFile {
         if matches!(path.try_exists(), Ok(false)) {
             return Err(AuthError::io(path, std::io::Error::other("key file does not exist")));
         }
-        let text = read_limited(path)?;
-        let file: Self = json::deserialize(&text).map_err(|error| AuthError::invalid_file(path, error.to_string()))?;
+        Self::from_text(path, &read_limited(path)?)
+    }
+
+    /// Like [`Self::load`], for `text` that was read from `path`.
+    pub(crate) fn from_text(path: &Path, text: &str) -> Result<Self, AuthError> {
+        let file: Self = json::deserialize(text).map_err(|error| AuthError::invalid_file(path, error.to_string()))?;
         let mut ids = HashSet::new();
         for key in &file.keys {
             if !ids.insert(&key.id) {

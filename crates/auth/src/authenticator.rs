@@ -1,8 +1,9 @@
 //! Request authentication. Every request goes through the [`Authenticator`] before any stream is looked up.
 
+use std::borrow::Cow;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use streamcast_sys::PanicMonitor;
@@ -18,6 +19,7 @@ use crate::group_tickets::{self, RedeemedTickets};
 use crate::policy::grants::GrantSet;
 use crate::policy::loaded::{AuthPolicyPaths, CompiledAuthPolicy};
 use crate::policy::overview::AuthPolicySummary;
+use crate::policy::reload::{ReloadScope, SeenAuthFiles};
 use crate::quota::account::QuotaAccount;
 use crate::quota::limits::Tenancy;
 use crate::quota::table::QuotaTable;
@@ -95,6 +97,9 @@ pub struct Authenticator(Arc<AuthenticatorInner>);
 struct AuthenticatorInner {
     sources: AuthPolicyPaths,
     policy: RwLock<Option<Arc<CompiledAuthPolicy>>>,
+    /// Locked for a whole reload, so that an older version of the files cannot replace a newer one.
+    seen_files: Mutex<SeenAuthFiles>,
+    has_reload_failed: AtomicBool,
     pool: Option<CredentialVerifierPool>,
     limiter: Arc<FailedLoginRateLimiter>,
     tickets: TicketStore,
@@ -198,20 +203,33 @@ impl Authenticator {
         self.0.policy().map(|policy| policy.overview(SystemTime::now()))
     }
 
-    /// Reloads the policy and key files, which clears the credential cache.
+    /// Reloads the policy file, the key file and the keys of token issuers, which clears the credential cache.
     ///
     /// # Errors
     /// [`AuthError`] if a file is unreadable or invalid. That file's previous contents stay in force, and changes to
     /// the other file still apply.
     pub fn reload(&self) -> Result<(), AuthError> {
-        let Some(previous) = self.0.policy().filter(|_| self.has_policy()) else { return Ok(()) };
-        let (files, outcome) = previous.files.reload(&self.0.sources);
-        if outcome.is_ok() || files != previous.files {
-            let policy = CompiledAuthPolicy::from_files(files, &self.0.sources, Some(&previous))?;
-            *self.0.policy.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(policy));
-            self.0.generation.fetch_add(1, Ordering::Release);
+        let started = Instant::now();
+        let outcome = self.0.reload(ReloadScope::All);
+        if let Some(policy) = self.0.policy() {
+            policy.refresh_keys_older_than(started);
         }
-        outcome
+        outcome.map(drop)
+    }
+
+    /// Loads the policy file and the key file if their contents have changed, and returns whether a new policy is in
+    /// force. Call it periodically: a policy file is loaded only once two calls have found the same contents.
+    ///
+    /// # Errors
+    /// As for [`Self::reload`]. The same contents are not tried again.
+    pub fn reload_if_changed(&self) -> Result<bool, AuthError> {
+        self.0.reload(ReloadScope::Changed)
+    }
+
+    /// Returns whether the last attempt to reload the policy file or the key file failed.
+    #[must_use]
+    pub fn has_reload_failed(&self) -> bool {
+        self.0.has_reload_failed.load(Ordering::Relaxed)
     }
 
     /// Returns the number of token issuers whose last JWKS refresh failed.
@@ -422,6 +440,8 @@ impl AuthenticatorInner {
         Self {
             sources,
             policy: RwLock::new(policy),
+            seen_files: Mutex::default(),
+            has_reload_failed: AtomicBool::new(false),
             pool: None,
             limiter: Arc::new(FailedLoginRateLimiter::new()),
             tickets: TicketStore::default(),
@@ -441,6 +461,24 @@ impl AuthenticatorInner {
 
     fn policy(&self) -> Option<Arc<CompiledAuthPolicy>> {
         self.policy.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns whether a new policy was installed.
+    fn reload(&self, scope: ReloadScope) -> Result<bool, AuthError> {
+        let mut seen = self.seen_files.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(previous) = self.policy() else { return Ok(false) };
+        let mut files = Cow::Borrowed(&previous.files);
+        let outcome = seen.read_into(&mut files, &self.sources, scope);
+        self.has_reload_failed.store(seen.has_failed(), Ordering::Relaxed);
+        let has_changed = matches!(&files, Cow::Owned(files) if *files != previous.files);
+        let is_new = has_changed || scope == ReloadScope::All && outcome.is_ok();
+        if is_new {
+            let policy = CompiledAuthPolicy::from_files(files.into_owned(), &self.sources, Some(&previous))
+                .inspect_err(|_| self.has_reload_failed.store(true, Ordering::Relaxed))?;
+            *self.policy.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(policy));
+            self.generation.fetch_add(1, Ordering::Release);
+        }
+        outcome.map(|()| is_new)
     }
 
     fn cross_site(&self) -> &CrossSiteRules {

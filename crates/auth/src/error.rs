@@ -27,10 +27,7 @@ pub enum AuthError {
     #[error("{path} was replaced, but syncing its directory failed: {source}", path = path.display())]
     #[diagnostic(
         code(key_file_not_synced),
-        help(
-            "The change may be undone by a power loss. Check the contents with `keys list`, and send SIGHUP to \
-             a running broker."
-        )
+        help("The change may be undone by a power loss. Check the contents with `keys list`.")
     )]
     Unsynced {
         /// Path of the key file.

@@ -18,7 +18,7 @@ use super::http_setup::{start_console_sampler, start_http};
 use super::setup::{ProcessSetup, ShardLauncher};
 use super::shutdown::{HTTP_DRAIN_TIMEOUT, STOP_POLL, close_listener};
 use super::{ShardThread, create_inboxes, join_shards};
-use crate::broker::certificate_watcher::CertificateWatcher;
+use crate::broker::credential_watcher::CredentialWatcher;
 use crate::broker::embed::HostSettings;
 use crate::broker::error::BrokerError;
 use crate::broker::host::unix_socket::UnixSocketListener;
@@ -38,7 +38,7 @@ pub(super) struct RunningRelay {
     certificates: Option<ReloadableTlsConfig>,
     stop_timeout: Duration,
     unix_socket: Option<Arc<UnixSocketListener>>,
-    _certificate_watcher: Option<CertificateWatcher>,
+    _credential_watcher: CredentialWatcher,
     _service: RelayService,
 }
 
@@ -50,7 +50,7 @@ impl RunningRelay {
     pub(super) fn start(config: &BrokerConfig) -> Result<Self, BrokerError> {
         let host = HostSettings { is_dedicated_process: true, ..HostSettings::default() };
         let groups = UpstreamGroup::load_all(config)?;
-        let ProcessSetup { config, plan, telemetry, authenticator, ktls, certificates, certificate_watcher, sockets } =
+        let ProcessSetup { config, plan, telemetry, authenticator, ktls, certificates, credential_watcher, sockets } =
             ProcessSetup::new(config, &host)?;
         let node = Arc::clone(&telemetry.node);
         node.update(|status| status.role = NodeRole::Relay);
@@ -110,7 +110,7 @@ impl RunningRelay {
             certificates,
             stop_timeout: config.stop_timeout,
             unix_socket,
-            _certificate_watcher: certificate_watcher,
+            _credential_watcher: credential_watcher,
             _service: service,
         })
     }
@@ -118,8 +118,8 @@ impl RunningRelay {
     /// Reloads the policy, the keys and the certificates.
     pub(super) fn reload(&self) {
         self.telemetry.is_reload_unfinished.store(true, Relaxed);
-        let is_loaded = security::reload(&self.authenticator, &self.certificates);
-        self.telemetry.is_reload_unfinished.store(!is_loaded, Relaxed);
+        security::reload(&self.authenticator, &self.certificates);
+        self.telemetry.is_reload_unfinished.store(false, Relaxed);
     }
 
     /// Serves until `wait` breaks or an essential thread ends. `wait` may block for the time that it is given.

@@ -117,9 +117,9 @@ impl Reloader {
         // Set the flag first, so that a reload that hangs shows in the metrics.
         self.telemetry.is_reload_unfinished.store(true, Relaxed);
         // Credentials go first, so that nothing in the configuration can delay a revocation.
-        let is_policy_loaded = security::reload(&self.authenticator, &self.certificates);
+        security::reload(&self.authenticator, &self.certificates);
         let applied = self.reload_config();
-        self.telemetry.is_reload_unfinished.store(!is_policy_loaded || applied.is_err(), Relaxed);
+        self.telemetry.is_reload_unfinished.store(applied.is_err(), Relaxed);
         match applied {
             Ok(true) => tracing::info!(target: "audit", "configuration reloaded"),
             Ok(false) => {}

@@ -19,7 +19,7 @@ use streamcast_sys::{
 
 use super::http_setup::handoff;
 use super::{ShardInboxes, ShardThread, enter_background};
-use crate::broker::certificate_watcher::CertificateWatcher;
+use crate::broker::credential_watcher::CredentialWatcher;
 use crate::broker::embed::HostSettings;
 use crate::broker::error::BrokerError;
 use crate::broker::host::sockets::{BoundSockets, ListeningSockets};
@@ -40,7 +40,7 @@ pub(super) struct ProcessSetup {
     pub authenticator: Authenticator,
     pub ktls: Option<KernelTls>,
     pub certificates: Option<ReloadableTlsConfig>,
-    pub certificate_watcher: Option<CertificateWatcher>,
+    pub credential_watcher: CredentialWatcher,
     pub sockets: BoundSockets,
 }
 
@@ -77,7 +77,13 @@ impl ProcessSetup {
         authenticator.set_cross_site_rules(security::cross_site_rules(config));
         let ktls = security::probe_kernel_tls(config);
         let certificates = security::load_certificates(config, ktls.is_some())?;
-        let certificate_watcher = security::watch_certificates(certificates.as_ref(), &plan, &telemetry.panic_monitor)?;
+        let credential_watcher = security::watch_credentials(
+            config,
+            &authenticator,
+            certificates.as_ref(),
+            &plan,
+            &telemetry.panic_monitor,
+        )?;
         let mut config = BrokerConfig { memory: config.memory.within_cgroup(shards), ..config.clone() };
         config.place_tables_in_group();
         config.io = io_backend::resolve(config.io, shards)?;
@@ -99,7 +105,7 @@ impl ProcessSetup {
         for (counters, core) in telemetry.shards.iter().zip(&plan.shards) {
             counters.core_plus_one.store(*core as u64 + 1, Relaxed);
         }
-        Ok(Self { config, plan, telemetry, authenticator, ktls, certificates, certificate_watcher, sockets })
+        Ok(Self { config, plan, telemetry, authenticator, ktls, certificates, credential_watcher, sockets })
     }
 }
 

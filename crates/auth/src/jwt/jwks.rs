@@ -123,8 +123,17 @@ impl JwksCache {
     /// URL.
     pub(crate) fn inherit_keys(&self, other: &Self) {
         if self.source == other.source {
-            self.state.lock().unwrap_or_else(PoisonError::into_inner).keys = other.keys();
+            let other = other.state.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+            state.keys = Arc::clone(&other.keys);
+            state.last_refresh = other.last_refresh;
+            state.has_failed = other.has_failed;
         }
+    }
+
+    /// Returns the time at which the last refresh began.
+    pub(crate) fn last_refresh(&self) -> Option<Instant> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).last_refresh
     }
 
     /// Returns whether the last JWKS refresh failed.
@@ -220,8 +229,7 @@ impl JwksCache {
     }
 
     fn older_than(&self, age: Duration, now: Instant) -> bool {
-        let last_refresh = self.state.lock().unwrap_or_else(PoisonError::into_inner).last_refresh;
-        last_refresh.is_none_or(|last_refresh| now.saturating_duration_since(last_refresh) >= age)
+        self.last_refresh().is_none_or(|last_refresh| now.saturating_duration_since(last_refresh) >= age)
     }
 }
 

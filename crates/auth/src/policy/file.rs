@@ -279,8 +279,12 @@ impl PolicyFile {
     /// # Errors
     /// [`AuthError`] if the file is unreadable or invalid. The message does not quote lines of the file.
     pub(crate) fn load(path: &Path) -> Result<Self, AuthError> {
-        let text = read_limited(path)?;
-        let mut file = Self::parse(&text).map_err(|detail| AuthError::invalid_file(path, detail))?;
+        Self::from_text(path, &read_limited(path)?)
+    }
+
+    /// Like [`Self::load`], for `text` that was read from `path`.
+    pub(crate) fn from_text(path: &Path, text: &str) -> Result<Self, AuthError> {
+        let mut file = Self::parse(text).map_err(|detail| AuthError::invalid_file(path, detail))?;
         let directory = path.parent().unwrap_or_else(|| Path::new(""));
         for issuer in &mut file.issuers {
             issuer.jwks_file = issuer.jwks_file.take().map(|named| directory.join(named));

@@ -13,7 +13,7 @@ use super::grants::GrantSet;
 use super::lints;
 use super::overview::{ApiKeySummary, AuthPolicySummary, JwtIssuerSummary, PrincipalSummary, grants_view};
 use crate::api_key::{self, ApiKeyFile, ApiKeyRecord};
-use crate::error::{AuthConfigFileError, AuthError};
+use crate::error::AuthError;
 use crate::jwt::issuer::{self, CredentialError, JwtIssuer};
 use crate::jwt::rejection::TokenRejection;
 use crate::principal::{ANONYMOUS_PRINCIPAL, AuthMethod, Principal};
@@ -37,6 +37,19 @@ impl AuthPolicyPaths {
     pub fn is_configured(&self) -> bool {
         self.policy.is_some() || self.keys.is_some()
     }
+
+    /// Returns the configured files. The key file is first, because it holds most revocations.
+    pub(crate) fn files(&self) -> impl Iterator<Item = (AuthFile, &Path)> {
+        let files = [(AuthFile::Keys, &self.keys), (AuthFile::Policy, &self.policy)];
+        files.into_iter().filter_map(|(file, path)| Some((file, path.as_deref()?)))
+    }
+}
+
+/// One of the [`AuthPolicyPaths`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AuthFile {
+    Policy,
+    Keys,
 }
 
 /// Parsed contents of the policy file and the key file.
@@ -47,27 +60,18 @@ pub(crate) struct ParsedAuthFiles {
 }
 
 impl ParsedAuthFiles {
-    /// Reloads both files and returns the first error alongside the result. A file that fails to load keeps its
-    /// previous contents, so it does not block changes to the other.
-    pub(crate) fn reload(&self, sources: &AuthPolicyPaths) -> (Self, Result<(), AuthError>) {
-        let mut reloaded = self.clone();
-        let policy = reload_file(sources.policy.as_deref(), PolicyFile::load, &mut reloaded.policy);
-        let checked = |path: &Path| {
-            ApiKeyFile::load(path).and_then(|file| index_keys(path, &file, &HashMap::new()).and(Ok(file)))
-        };
-        let outcome = policy.and(reload_file(sources.keys.as_deref(), checked, &mut reloaded.keys));
-        (reloaded, outcome)
+    /// Replaces one file's contents with `text`, which was read from `path`. Invalid text changes nothing.
+    pub(crate) fn replace(&mut self, file: AuthFile, path: &Path, text: &str) -> Result<(), AuthError> {
+        match file {
+            AuthFile::Policy => self.policy = PolicyFile::from_text(path, text)?,
+            AuthFile::Keys => {
+                let keys = ApiKeyFile::from_text(path, text)?;
+                index_keys(path, &keys, &HashMap::new())?;
+                self.keys = keys;
+            }
+        }
+        Ok(())
     }
-}
-
-fn reload_file<T>(path: Option<&Path>, load: fn(&Path) -> Result<T, AuthError>, into: &mut T) -> Result<(), AuthError> {
-    let Some(path) = path else { return Ok(()) };
-    // Only regular files can be reloaded: reading a pipe a second time would block or yield nothing.
-    if path.metadata().is_ok_and(|found| !found.is_file()) {
-        return Err(AuthError::unusable_file(path, AuthConfigFileError::NotReloadable));
-    }
-    *into = load(path)?;
-    Ok(())
 }
 
 /// A policy compiled for authentication, with its credential cache and issuer keys.
@@ -108,8 +112,8 @@ impl CompiledAuthPolicy {
         Self::from_files(ParsedAuthFiles { policy, keys }, sources, None)
     }
 
-    /// Compiles parsed files into a policy. An issuer whose JWKS cannot be loaded keeps its keys from `previous`, if
-    /// the source is unchanged.
+    /// Compiles parsed files into a policy. An issuer keeps its keys from `previous` if their source is unchanged, so
+    /// that a slow issuer cannot delay a revocation. The keys of other issuers are loaded now.
     pub(crate) fn from_files(
         files: ParsedAuthFiles,
         sources: &AuthPolicyPaths,
@@ -141,7 +145,9 @@ impl CompiledAuthPolicy {
             if let Some(existing) = existing {
                 issuer.jwks.inherit_keys(&existing.jwks);
             }
-            issuer.jwks.refresh(Instant::now());
+            if issuer.jwks.last_refresh().is_none() {
+                issuer.jwks.refresh(Instant::now());
+            }
         }
         let anonymous = match &file.anonymous {
             Some(anonymous) => {
@@ -262,6 +268,13 @@ impl CompiledAuthPolicy {
     /// Refreshes the JWKS of each issuer whose refresh is due. Blocks while fetching.
     pub(crate) fn refresh_keys(&self, now: Instant) {
         self.issuers.iter().filter(|issuer| issuer.jwks.is_due(now)).for_each(|issuer| issuer.jwks.refresh(now));
+    }
+
+    /// Refreshes the JWKS of each issuer that has not been refreshed since `time`. Blocks while fetching.
+    pub(crate) fn refresh_keys_older_than(&self, time: Instant) {
+        for issuer in self.issuers.iter().filter(|issuer| issuer.jwks.last_refresh() < Some(time)) {
+            issuer.jwks.refresh(Instant::now());
+        }
     }
 
     /// Returns the cached verification result of a credential. A token whose signing key has since been withdrawn is

@@ -5,3 +5,4 @@ pub(crate) mod grants;
 pub(crate) mod lints;
 pub(crate) mod loaded;
 pub(crate) mod overview;
+pub(crate) mod reload;
