@@ -82,10 +82,10 @@ pub(crate) struct ConfigOverrideCliArgs {
     /// Web origin whose pages may use the broker, such as `http://localhost:5173`; repeatable [default: none]
     #[arg(long, value_name = "ORIGIN", value_parser = config::parse_origin)]
     pub allow_origin: Vec<String>,
-    /// Policy file with principals and grants, reloaded on SIGHUP [default: none]
+    /// Policy file with principals and grants, reloaded when it changes [default: none]
     #[arg(long, value_name = "FILE")]
     pub policy: Option<PathBuf>,
-    /// API key file written by `keys`, reloaded on SIGHUP [default: none]
+    /// API key file written by `keys`, reloaded when it changes [default: none]
     #[arg(long, value_name = "FILE")]
     pub keys: Option<PathBuf>,
     /// PEM certificate chain; enables TLS and is reloaded when it changes [default: none]

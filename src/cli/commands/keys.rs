@@ -17,11 +17,9 @@ use crate::cli::help::examples;
 use crate::cli::print::{print_stderr, print_stdout, write_stderr};
 use crate::config::BrokerConfig;
 
-const RELOAD_HINT: &str = "help: Send SIGHUP to a running broker to reload the keys.";
-
 /// Manage API keys and hash passwords
 ///
-/// A running broker reloads the key file on SIGHUP.
+/// A running broker applies changes to the key file within seconds.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["keys add dashboard --grant 'data.read=trades.*' --expires 90d", "keys list"]))]
 pub(crate) struct ApiKeysCommandArgs {
@@ -141,10 +139,7 @@ fn add(name: &str, grants: Vec<PermissionGrantArg>, expires: Option<Duration>, p
         file.save(path).or_exit(CliExitCode::File)?;
         return Err(CliExitCode::File.report(&CliError::KeyNotPrinted(error)));
     }
-    print_stderr(format_args!(
-        "added key {id} for {name} to {}; it cannot be shown again\n{RELOAD_HINT}",
-        path.display()
-    ));
+    print_stderr(format_args!("added key {id} for {name} to {}; it cannot be shown again", path.display()));
     Ok(())
 }
 
@@ -190,9 +185,7 @@ fn revoke(id: &str, path: &Path) -> CliResult {
         return Err(CliExitCode::Failed.report(&CliError::KeyNotFound(id.to_owned())));
     }
     file.save(path).or_exit(CliExitCode::File)?;
-    let printed = print_stdout(format_args!("revoked {id}"));
-    print_stderr(RELOAD_HINT);
-    printed
+    print_stdout(format_args!("revoked {id}"))
 }
 
 fn password() -> CliResult {

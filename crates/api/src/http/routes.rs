@@ -400,6 +400,7 @@ impl HttpRequestDispatcher {
                      otherwise 0.",
                 usize::from(
                     self.telemetry.is_reload_unfinished.load(Relaxed)
+                        || self.settings.authenticator.has_reload_failed()
                         || certificates.is_some_and(|it| it.has_reload_failed()),
                 ),
             ),
