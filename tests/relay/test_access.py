@@ -1,13 +1,14 @@
 """Forwarded requests, the relay's own policy and TLS, and its credentials for upstream."""
 
+import asyncio
 import json
-import signal
 import ssl
 import subprocess
 import tempfile
 from pathlib import Path
 
 from relay.relay_case import RelayTestCase, offsets, take, until_closed
+from security.auth_fixtures import request
 from support.broker import TWO_CORES, A, Broker, Closed, Refused, http, rows, stream, with_timeout
 from support.certificates import certificate
 from support.settings import BINARY
@@ -35,7 +36,7 @@ class Access(RelayTestCase):
         inserted = await self.call(edge, "POST", "/v1/streams/r/entries", {"entries": json.loads(rows(3, 1))})
         self.assertEqual(inserted["offset"], 3)
         self.assertEqual(await self.call(edge, "GET", "/v1/streams/r/entries"), await self.call(origin, "GET", "/v1/streams/r/entries"))
-        # The origin lets only its own host manage streams without credentials, and a relay does not extend that.
+        # The origin lets only its own user manage streams without credentials, and a relay does not extend that.
         await self.call(edge, "DELETE", "/v1/streams/r", status=(401, 403))
         origin.kill()
         self.assertEqual((await until_closed(publisher))[1].code, 1013)
@@ -104,8 +105,39 @@ class Access(RelayTestCase):
         peer, _ = await self.subscribe(relay, "?offset=1", headers=bearer(reader))
         self.assertEqual(offsets(await take(peer, 1)), [1])
         subprocess.run([BINARY, "keys", "revoke", reader, "--file", self.home / "keys"], check=True, capture_output=True)
-        relay.signal(signal.SIGHUP)
         self.assertEqual((await until_closed(peer))[1].code, 4401)
+
+    async def test_revocation_at_the_relay_ends_forwarded_requests(self):
+        origin = await self.origin()
+        guest, other = self.key("keys", "guest", "data.*=r"), self.key("keys", "other", "data.*=r")
+        relay = await self.relay(origin, args=["--keys", self.home / "keys"])
+        ticket = json.loads((await http(relay.port, "POST", "/v1/tickets", headers=bearer(guest), body=b"")).text)["ticket"]
+
+        async def send(sent: bytes):
+            reader, writer = await asyncio.open_connection("127.0.0.1", relay.port)
+            self.addCleanup(writer.close)
+            writer.write(sent)
+            return reader
+
+        path, events = "/v1/streams/r/entries?after=head", {"Accept": "text/event-stream", "Connection": "close"}
+        waiting = await send(request("GET", f"{path}&wait=30", bearer(guest)))
+        uploading = await send(request("POST", "/v1/streams/r/entries", bearer(guest) | {"Content-Length": 99}, b"{"))
+        streams = []
+        # A ticket reopens its event stream, so it is used twice.
+        for query, headers in ("", bearer(guest)), (f"&ticket={ticket}", {}), (f"&ticket={ticket}", {}):
+            streams.append(await send(request("GET", path + query, headers | events)))
+            self.assertIn(b" 200 ", await with_timeout(streams[-1].readuntil(b"\r\n\r\n")))
+        revoked, _ = await self.subscribe(relay, "?publish", headers=bearer(guest))
+        kept, _ = await self.subscribe(relay, "?publish", headers=bearer(other))
+
+        subprocess.run([BINARY, "keys", "revoke", guest, "--file", self.home / "keys"], check=True, capture_output=True)
+        self.assertEqual((await until_closed(revoked))[1].code, 4401)
+        for reader in waiting, uploading:
+            self.assertIn(b" 401 ", await with_timeout(reader.readline()))
+        for reader in streams:
+            self.assertTrue((await with_timeout(reader.read())).endswith(b"0\r\n\r\n"))
+        kept.send(rows(1, 1).encode())
+        self.assertIn("ok", json.loads((await take(kept, 1))[0]))
 
     async def test_relay_subscribes_with_its_token_and_forwards_the_credentials_of_clients(self):
         authority = certificate(self.home, "authority", is_authority=True)

@@ -8,7 +8,7 @@ use streamcast_streams::{BatchApiError, ErrorKind};
 use super::caller::AuthenticatedHttpCaller;
 
 /// Interval between authorization checks of a long-running request.
-const REVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const REVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Re-checks that the caller of a long poll, event stream or slow upload is still authorized, as is done for
 /// WebSockets.

@@ -10,8 +10,10 @@ use streamcast_proto::target_access;
 
 use super::client::OriginalClient;
 use super::dispatch::named_stream;
+use super::revocation::EdgeAuthorization;
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::connection::drain::DrainableBody;
+use crate::http::response::authentication_required;
 use crate::http::routes::HttpRequestDispatcher;
 use crate::http::routing::Route;
 
@@ -54,7 +56,14 @@ impl HttpRequestDispatcher {
         // The relay has checked these headers, and the upstream server does not know its host name or origins.
         request.headers_mut().remove(HOST);
         request.headers_mut().remove(ORIGIN);
-        ControlFlow::Break(self.forward(request.map(Body::new), &client, route).await)
+        let authorization = EdgeAuthorization { caller: caller.clone(), actions, stream };
+        // As an extension, the authorization also ends a response body or a tunnel, which outlive this call.
+        request.extensions_mut().insert(authorization.clone());
+        ControlFlow::Break(tokio::select! {
+            biased;
+            response = self.forward(request.map(Body::new), &client, route) => response,
+            () = authorization.revoked() => authentication_required(),
+        })
     }
 }
 

@@ -11,6 +11,7 @@ mod dispatch;
 mod edge;
 mod error;
 mod proxy;
+mod revocation;
 mod tunnel;
 
 #[cfg(test)]

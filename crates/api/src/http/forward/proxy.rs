@@ -18,6 +18,7 @@ use hyper_util::rt::TokioIo;
 use prometheus::core::Collector as _;
 use prometheus::proto::MetricFamily;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts};
+use streamcast_proto::WebSocketCloseReason;
 use streamcast_shards::{ActiveConnection, CountedHttpSocket};
 use tokio::time::{sleep, timeout};
 
@@ -25,6 +26,7 @@ use super::body::{DISCONNECT_CHECK_DELAY, ForwardedBody};
 use super::client::OriginalClient;
 use super::connect::{ConnectionTask, NodeConnector};
 use super::error::ForwardError;
+use super::revocation::EdgeAuthorization;
 use super::tunnel;
 use crate::http::connection::LongLivedResponseMarker;
 use crate::http::connection::activity::ConnectionTimeoutTracker;
@@ -79,6 +81,8 @@ struct OutgoingRequest {
     permit: ForwardPermit,
     /// Resolves when the other node stops leading or this one shuts down.
     ended: BoxFuture<'static, ()>,
+    /// Resolves when the client loses access on this node.
+    revoked: BoxFuture<'static, ()>,
 }
 
 /// The base URLs that have not been tried yet.
@@ -160,8 +164,12 @@ impl Forwarder {
         set_connection_headers(&mut parts.headers, is_upgrade);
         let mut head = Request::from_parts(parts, ());
         client.write_headers(&mut head, app.settings.authenticator.group_secret(), SystemTime::now());
-        let outgoing =
-            OutgoingRequest { head, urls: CandidateUrls { remaining: urls.into_iter(), trust }, permit, ended };
+        let revoked = match extensions.remove::<EdgeAuthorization>() {
+            Some(authorization) => authorization.revoked().boxed(),
+            None => std::future::pending().boxed(),
+        };
+        let urls = CandidateUrls { remaining: urls.into_iter(), trust };
+        let outgoing = OutgoingRequest { head, urls, permit, ended, revoked };
         let activity = extensions.remove::<Arc<ConnectionTimeoutTracker>>();
         let Some(client) = extensions.remove::<OnUpgrade>().filter(|_| is_upgrade) else {
             return self.proxy(&app.settings, outgoing, body, activity).await;
@@ -196,7 +204,7 @@ impl Forwarder {
     async fn proxy(
         &self,
         settings: &HttpSettings,
-        OutgoingRequest { head, mut urls, permit, mut ended }: OutgoingRequest,
+        OutgoingRequest { head, mut urls, permit, mut ended, revoked }: OutgoingRequest,
         body: Body,
         activity: Option<Arc<ConnectionTimeoutTracker>>,
     ) -> Result<Response<Body>, ForwardError> {
@@ -240,6 +248,7 @@ impl Forwarder {
         if is_event_stream {
             response.extensions_mut().insert(LongLivedResponseMarker);
         }
+        let ended = select(ended, revoked).map(drop).boxed();
         Ok(response.map(|body| Body::new(ForwardedBody::new(body, (task, permit), ended, activity, is_event_stream))))
     }
 
@@ -247,7 +256,7 @@ impl Forwarder {
     async fn open_tunnel(
         self: &Arc<Self>,
         settings: &HttpSettings,
-        OutgoingRequest { head, mut urls, permit, mut ended }: OutgoingRequest,
+        OutgoingRequest { head, mut urls, permit, mut ended, revoked }: OutgoingRequest,
         client: OnUpgrade,
     ) -> Result<Response<Body>, ForwardError> {
         let attempts = async {
@@ -279,6 +288,12 @@ impl Forwarder {
         tokio::spawn(async move {
             if let Ok(client) = client.await {
                 let on_failure = || forwarder.connector.record_failure(&url, &"the WebSocket was refused or lost");
+                let ended = async {
+                    tokio::select! {
+                        () = ended => WebSocketCloseReason::LeaderUnavailable,
+                        () = revoked => WebSocketCloseReason::CredentialsExpired,
+                    }
+                };
                 tunnel::relay(TokioIo::new(client), TokioIo::new(upstream), ended, on_failure).await;
             }
             drop(permit);

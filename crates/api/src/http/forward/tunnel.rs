@@ -18,10 +18,14 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const CLOSE_OPCODE: u8 = 8;
 
-/// Relays bytes both ways until either side closes or `ended` resolves. Calls `on_failure` if the node was lost or sent
-/// close code 1013.
-pub(super) async fn relay<C, U>(client: C, upstream: U, ended: impl Future<Output = ()>, on_failure: impl FnOnce())
-where
+/// Relays bytes both ways until either side closes or `ended` gives a reason to close. Calls `on_failure` if the node was
+/// lost or sent close code 1013.
+pub(super) async fn relay<C, U>(
+    client: C,
+    upstream: U,
+    ended: impl Future<Output = WebSocketCloseReason>,
+    on_failure: impl FnOnce(),
+) where
     C: AsyncRead + AsyncWrite,
     U: AsyncRead + AsyncWrite,
 {
@@ -40,13 +44,13 @@ where
         }
         io::Result::Ok(())
     };
-    let is_node_closed = tokio::select! {
-        () = ended => false,
-        () = upload => false,
-        result = download => result.is_ok(),
+    let lost = WebSocketCloseReason::LeaderUnavailable;
+    let (close, is_node_closed) = tokio::select! {
+        reason = ended => (reason, false),
+        () = upload => (lost.clone(), false),
+        result = download => (lost.clone(), result.is_ok()),
     };
-    let close = WebSocketCloseReason::LeaderUnavailable;
-    if frames.close_code.map_or(is_node_closed && !has_client_closed, |code| code == close.code()) {
+    if frames.close_code.map_or(is_node_closed && !has_client_closed, |code| code == lost.code()) {
         on_failure();
     }
     frames.is_closing = true;
@@ -198,7 +202,8 @@ mod tests {
     async fn frame_in_progress_is_completed_before_the_close() {
         let ((mut client, near), (far, mut node)) = (duplex(1 << 20), duplex(1 << 20));
         let ((end, ended), large) = (oneshot::channel::<()>(), frame(70_000));
-        let relaying = tokio::spawn(relay(near, far, async { drop(ended.await) }, || ()));
+        let ended = futures_util::FutureExt::map(ended, |_| WebSocketCloseReason::LeaderUnavailable);
+        let relaying = tokio::spawn(relay(near, far, ended, || ()));
         node.write_all(&large[..100]).await.unwrap();
         client.read_exact(&mut [0; 100]).await.unwrap();
         drop(end);
