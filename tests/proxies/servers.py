@@ -45,10 +45,11 @@ class Proxy:
             self.process.wait()
 
 
-def nginx(test: unittest.TestCase, upstream_port: int) -> Proxy:
-    """Serves the upstream below /feeds/ with compression, and an empty page at /blank."""
+def nginx(test: unittest.TestCase, upstream_port: int, plain: bool = False) -> Proxy:
+    """Serves the upstream below /feeds/ with compression, and an empty page at /blank. `plain` adds a bare proxy_pass at /."""
     proxy = Proxy(test)
     location = re.search(r"```nginx.*?\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1].replace("8765", str(upstream_port))
+    other_paths = f"proxy_pass http://127.0.0.1:{upstream_port};" if plain else "return 404;"
     temporary = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     proxy.config.write_text(f"""
         daemon off; master_process off; pid pid; events {{}}
@@ -56,7 +57,7 @@ def nginx(test: unittest.TestCase, upstream_port: int) -> Proxy:
             access_log off; gzip on; gzip_types *; {temporary}
             server {{
                 listen 127.0.0.1:{proxy.port};
-                location / {{ return 404; }}
+                location / {{ {other_paths} }}
                 location /blank {{ default_type text/html; return 200 "<!doctype html>"; }}
                 {location}
             }}
@@ -66,11 +67,12 @@ def nginx(test: unittest.TestCase, upstream_port: int) -> Proxy:
     return proxy
 
 
-def haproxy(test: unittest.TestCase, upstream_port: int, *lines: str, server_options: str = "") -> Proxy:
-    """`lines` are added to the `listen` section."""
+def haproxy(test: unittest.TestCase, upstream: int | Path, *lines: str, server_options: str = "") -> Proxy:
+    """`upstream` is a port or a Unix socket. `lines` are added to the `listen` section."""
     proxy = Proxy(test)
     timeouts = [f"timeout {kind} {TIMEOUT_S}s" for kind in ("connect", "client", "server")]
-    server = f"server broker 127.0.0.1:{upstream_port} {server_options}"
+    address = f"unix@{upstream}" if isinstance(upstream, Path) else f"127.0.0.1:{upstream}"
+    server = f"server broker {address} {server_options}"
     proxy.config.write_text("\n".join(["listen main", f"bind 127.0.0.1:{proxy.port}", *timeouts, *lines, server, ""]))
     proxy.run("haproxy", "-db", "-n", "100", "-f", proxy.config)
     return proxy

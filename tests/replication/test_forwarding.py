@@ -7,9 +7,11 @@ import re
 
 import streamcast
 
+from relay.relay_case import until_closed
 from replication.nodes import Load, Node
 from replication.test_followers import NEVER_S, FollowerCase
 from security.auth_fixtures import PASSWORD, answers, basic, codes, request, tool, upgrade
+from security.operator_fixtures import STRANGER, call, needs_root, status_as
 from support.batch_api_client import in_thread
 from support.broker import TIMEOUT_S, Closed, Refused, eventually, row, with_timeout
 
@@ -95,6 +97,20 @@ class ForwardingTests(FollowerCase):
             forged = headers | {"Streamcast-Forwarded": "e30.AAAA"}
             self.assertEqual(follower.call("call", "POST", "/v1/streams", {"name": "new"}, forged).status, 403, headers)
         self.assertEqual(follower.call("create", "new").status, 201)
+
+    @needs_root
+    async def test_a_follower_does_not_lend_its_user_to_a_client(self):
+        _, follower = await self.pair()
+        create = call("POST", "/v1/streams", {"name": "new"})
+        self.assertEqual([status_as(follower.port, create, STRANGER), status_as(follower.port, create)], [403, 201])
+
+    async def test_revocation_closes_forwarded_and_local_connections_of_a_follower(self):
+        nodes = await self.pair(has_policy=True)
+        peers = [(await nodes[1].attach("r", query, headers=basic("ops")))[0] for query in ("", "?publish")]
+        for node in nodes:
+            path = node.home / "policy.toml"
+            path.write_text(path.read_text().replace('"ops"', '"other"'))
+        self.assertEqual([(await until_closed(peer))[1].code for peer in peers], [4401, 4401])
 
     async def test_the_leader_checks_credentials_and_limits_failures_by_the_original_address(self):
         _, follower = await self.pair(has_policy=True)

@@ -113,8 +113,8 @@ struct AuthenticatorInner {
     /// Incremented whenever a reload installs a new policy.
     generation: AtomicU64,
     public: Principal,
-    /// Principal for loopback clients when no policy is configured.
-    local: Principal,
+    /// Principal for [the operator](AuthRequestHead::is_operator) when no policy is configured.
+    operator: Principal,
     /// See [`Authenticator::delegating`].
     is_delegating: bool,
 }
@@ -140,8 +140,8 @@ impl Authenticator {
         Self(Arc::new(AuthenticatorInner::new(AuthPolicyPaths::default(), None, Principal::public())))
     }
 
-    /// Creates an authenticator without a policy that additionally gives local clients control access. Used by a broker
-    /// that listens on loopback and has a registry.
+    /// Creates an authenticator without a policy that additionally gives [the operator](AuthRequestHead::is_operator)
+    /// control access. Used by a broker that has a registry.
     #[must_use]
     pub fn public_with_local_control() -> Self {
         let local = Principal::new("public", GrantSet::all(), None);
@@ -434,7 +434,7 @@ impl Authenticator {
 }
 
 impl AuthenticatorInner {
-    fn new(sources: AuthPolicyPaths, policy: Option<Arc<CompiledAuthPolicy>>, local: Principal) -> Self {
+    fn new(sources: AuthPolicyPaths, policy: Option<Arc<CompiledAuthPolicy>>, operator: Principal) -> Self {
         let mut salt = [0; 32];
         crate::random::fill_random(&mut salt);
         Self {
@@ -454,7 +454,7 @@ impl AuthenticatorInner {
             salt,
             generation: AtomicU64::new(0),
             public: Principal::public(),
-            local,
+            operator,
             is_delegating: false,
         }
     }
@@ -510,12 +510,8 @@ impl AuthenticatorInner {
             if let Err(rejection) = self.check_without_policy(head) {
                 return CredentialCacheLookupResult::Done(AuthOutcome::Refused(rejection));
             }
-            let local = self.local != self.public && origin::is_local_request(head);
-            return CredentialCacheLookupResult::Done(AuthOutcome::Principal(if local {
-                self.local.clone()
-            } else {
-                self.public.clone()
-            }));
+            let principal = if head.is_operator { &self.operator } else { &self.public };
+            return CredentialCacheLookupResult::Done(AuthOutcome::Principal(principal.clone()));
         };
         if !origin::is_allowed(head, &policy.origins) && !origin::is_allowed(head, &self.cross_site().origins) {
             return CredentialCacheLookupResult::Done(AuthOutcome::Refused(AuthRejection::Origin));

@@ -33,6 +33,7 @@ use self::drain::track_body;
 use self::escape::UrlQueryEscapingSocket;
 use self::socket::SocketWithPrereadBytes;
 use super::auth::caller::PeerAddress;
+use super::auth::operator::LocalPeer;
 use super::routes::HttpRequestDispatcher;
 
 /// A connection handed from a shard or the control listener to the HTTP thread.
@@ -86,6 +87,10 @@ pub(crate) async fn serve(
     if peer.is_none() && app.settings.authenticator.has_policy() {
         return;
     }
+    let local_peer = match address {
+        Some(address) if !app.settings.authenticator.has_policy() => LocalPeer::of(&adopted.socket, address),
+        _ => None,
+    };
     let idle = app.admission.idle.add(adopted.already_read.len(), Instant::now());
     let activity = ConnectionTimeoutTracker::new(!adopted.already_read.is_empty(), Instant::now());
     let activity = Arc::new(activity.with_peer(address, idle, app.admission.blocked.add_busy()));
@@ -105,7 +110,7 @@ pub(crate) async fn serve(
         control_reserve: adopted.control_reserve,
     };
     let Some(certificates) = app.settings.certificates.as_ref().filter(|_| adopted.is_tls) else {
-        return serve_requests(app, socket, admission, activity, stopping).await;
+        return serve_requests(app, socket, admission, activity, local_peer, stopping).await;
     };
     // The timeout for receiving HTTP request headers also limits the duration of the TLS handshake.
     let handshake = async {
@@ -126,7 +131,7 @@ pub(crate) async fn serve(
             activity.on_handshake_done(Instant::now());
             admission.lacks_certificate =
                 certificates.requires_client_certificate() && tls_stream.get_ref().1.peer_certificates().is_none();
-            serve_requests(app, tls_stream, admission, activity, stopping).await;
+            serve_requests(app, tls_stream, admission, activity, local_peer, stopping).await;
         }
         Err(error) => tracing::debug!(%error, ?peer, "TLS handshake failed"),
     }
@@ -148,6 +153,7 @@ async fn serve_requests<S>(
     socket: S,
     admission: ConnectionAdmission,
     activity: Arc<ConnectionTimeoutTracker>,
+    local_peer: Option<LocalPeer>,
     mut stopping: watch::Receiver<Option<Duration>>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -159,6 +165,9 @@ async fn serve_requests<S>(
     let service = service_fn(|mut request: Request<Incoming>| {
         if let Some(peer) = peer {
             request.extensions_mut().insert(PeerAddress(peer));
+        }
+        if let Some(local_peer) = &local_peer {
+            request.extensions_mut().insert(local_peer.clone());
         }
         if is_control_listener {
             request.extensions_mut().insert(ControlListenerRequestMarker);

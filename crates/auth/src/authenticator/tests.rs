@@ -570,17 +570,19 @@ fn anonymous_grants_apply_without_credentials() {
 }
 
 #[test]
-fn control_without_a_policy_is_loopback_only_and_opt_in() {
+fn control_without_a_policy_is_for_the_operator_and_opt_in() {
     let host = [("host", &b"localhost:8765"[..])];
-    let head = |peer: &str| AuthRequestHead::new("PUT", b"/control/v1", host.into_iter(), peer.parse().ok());
-    let allowed = |authenticator: &Authenticator, peer: &str| match authenticator.try_authenticate(&head(peer)) {
+    let loopback = AuthRequestHead::new("PUT", b"/control/v1", host.into_iter(), "127.0.0.1".parse().ok());
+    let head = |is_operator| AuthRequestHead { is_operator, ..loopback };
+    let allowed = |authenticator: &Authenticator, is_operator| match authenticator.try_authenticate(&head(is_operator))
+    {
         NonBlockingAuthResult::Authenticated(principal) => {
             principal.allows(AuthAction::ControlMutate, AuthResource::Collection)
         }
         _ => panic!("unexpected request for credentials"),
     };
-    assert!(!allowed(&Authenticator::public(), "127.0.0.1"));
+    assert!(!allowed(&Authenticator::public(), true));
     let local = Authenticator::public_with_local_control();
-    assert!(allowed(&local, "127.0.0.1") && !allowed(&local, "10.0.0.1"));
+    assert!(allowed(&local, true) && !allowed(&local, false));
     assert!(!local.has_policy() && local.reload().is_ok());
 }

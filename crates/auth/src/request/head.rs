@@ -25,6 +25,9 @@ pub struct AuthRequestHead<'a> {
     /// Whether the request asks for server-sent events. Set by the caller. Tickets are accepted only for these and for
     /// WebSockets.
     pub for_event_stream: bool,
+    /// Whether the request comes directly from the broker's own user or root, who may manage a broker without a policy.
+    /// Set by the caller.
+    pub is_operator: bool,
     /// Whether the request is being authenticated again after its credential was verified in the background. It then
     /// does not queue a second time behind the client's other password attempts.
     pub is_reattempt: bool,

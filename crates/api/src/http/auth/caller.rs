@@ -9,10 +9,11 @@ use axum::http::request::Parts;
 use axum::http::{Request, Response, StatusCode};
 use streamcast_auth::{
     AccessEvent, AuthAction, AuthOutcome, AuthRejection, AuthRequestHead, AuthResource, Authenticator,
-    EventStreamTicket, GrantSet, Principal, QuotaAccount, ResourcePattern, WebSocketAuthorization, is_local_request,
+    EventStreamTicket, GrantSet, Principal, QuotaAccount, ResourcePattern, WebSocketAuthorization,
 };
 use streamcast_streams::HttpBatchApiBackend;
 
+use super::operator::OperatorRequestMarker;
 use crate::http::batches::is_event_stream_request;
 use crate::http::connection::upgrade::is_websocket_upgrade;
 use crate::http::response::{authentication_required, error_envelope, error_envelope_with_message, forbidden};
@@ -23,8 +24,8 @@ use crate::http::settings::HttpSettings;
 #[derive(Debug, Clone)]
 pub(crate) struct AuthenticatedHttpCaller {
     principal: Principal,
-    /// True if the request comes directly from this host and is not cross-origin.
-    local: bool,
+    /// See [`OperatorRequestMarker`].
+    is_operator: bool,
     /// The authenticator that admitted the caller, for re-checking its credentials later.
     authenticator: Option<Authenticator>,
     /// The ticket with which the caller requested an event stream.
@@ -44,7 +45,9 @@ pub(crate) fn request_head<B>(request: &Request<B>) -> AuthRequestHead<'_> {
     let fields = request.headers().iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
     let head = AuthRequestHead::new(request.method().as_str(), target.as_bytes(), fields, peer);
     let for_websocket = is_websocket_upgrade(request);
-    AuthRequestHead { for_websocket, for_event_stream: !for_websocket && is_event_stream_request(request), ..head }
+    let for_event_stream = !for_websocket && is_event_stream_request(request);
+    let is_operator = request.extensions().get::<OperatorRequestMarker>().is_some();
+    AuthRequestHead { for_websocket, for_event_stream, is_operator, ..head }
 }
 
 impl AuthenticatedHttpCaller {
@@ -54,14 +57,25 @@ impl AuthenticatedHttpCaller {
         let peer = authenticator.client_address(&head);
         match authenticator.authenticate(&head).await {
             AuthOutcome::Principal(principal) => {
-                let local = settings.host.authorization.is_none() && is_local_request(&head);
                 let ticket = EventStreamTicket::of(&head).filter(|_| authenticator.has_policy());
-                Ok(Self { principal, local, authenticator: Some(authenticator.clone()), ticket, peer })
+                Ok(Self {
+                    principal,
+                    is_operator: head.is_operator,
+                    authenticator: Some(authenticator.clone()),
+                    ticket,
+                    peer,
+                })
             }
             AuthOutcome::Anonymous => {
                 let Some(authorization) = &settings.host.authorization else { return Err(authentication_required()) };
                 let principal = authorization.authenticate(request).await.ok_or_else(authentication_required)?;
-                Ok(Self { principal, local: false, authenticator: Some(authenticator.clone()), ticket: None, peer })
+                Ok(Self {
+                    principal,
+                    is_operator: false,
+                    authenticator: Some(authenticator.clone()),
+                    ticket: None,
+                    peer,
+                })
             }
             AuthOutcome::Refused(rejection) => Err(rejection_response(rejection)),
         }
@@ -71,7 +85,7 @@ impl AuthenticatedHttpCaller {
     pub(crate) fn unauthenticated() -> Self {
         Self {
             principal: Principal::new("", GrantSet::default(), None),
-            local: false,
+            is_operator: false,
             authenticator: None,
             ticket: None,
             peer: None,
@@ -83,7 +97,7 @@ impl AuthenticatedHttpCaller {
     pub(crate) fn for_test(name: &str, grants: GrantSet) -> Self {
         Self {
             principal: Principal::new(name, grants, None),
-            local: false,
+            is_operator: false,
             authenticator: None,
             ticket: None,
             peer: None,
@@ -127,10 +141,27 @@ impl AuthenticatedHttpCaller {
     }
 
     /// Returns true if the caller may manage streams without credentials: the broker has no policy and listens on
-    /// loopback, and the request comes directly from this host, neither proxied nor cross-origin.
+    /// loopback, and the request comes directly from the broker's own user or root.
     #[must_use]
     pub(crate) fn is_local_admin(&self, service: &HttpBatchApiBackend) -> bool {
-        self.local && self.name() == "public" && service.allows_local_admin()
+        self.is_operator && self.policy_principal().is_none() && service.allows_local_admin()
+    }
+
+    /// Explains a 403 if the broker has no policy, where there is no grant to ask for.
+    #[must_use]
+    pub(crate) fn denial_reason(&self) -> Option<&'static str> {
+        let has_policy = self.authenticator.as_ref().is_none_or(Authenticator::has_policy);
+        (!has_policy).then_some(
+            "without a policy, only the broker's own user or root may manage it, \
+             directly and on a broker that listens on loopback",
+        )
+    }
+
+    fn forbidden(&self) -> Response<Body> {
+        match self.denial_reason() {
+            Some(reason) => error_envelope_with_message(StatusCode::FORBIDDEN, "forbidden", reason),
+            None => forbidden(),
+        }
     }
 
     /// Returns true if the caller's grants allow `action` on `resource`.
@@ -184,7 +215,7 @@ impl AuthenticatedHttpCaller {
         match self.principal.grants().patterns(action).contains(&ResourcePattern::Everything) {
             true => Ok(()),
             false if self.principal.is_anonymous() => Err(authentication_required()),
-            false => Err(forbidden()),
+            false => Err(self.forbidden()),
         }
     }
 
@@ -205,7 +236,7 @@ impl AuthenticatedHttpCaller {
             true => Ok(()),
             // Respond with 401 rather than 403, because an anonymous caller might succeed with credentials.
             false if self.principal.is_anonymous() => Err(authentication_required()),
-            false => Err(forbidden()),
+            false => Err(self.forbidden()),
         }
     }
 }

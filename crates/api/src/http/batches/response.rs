@@ -73,7 +73,7 @@ pub(crate) fn authorize(
 }
 
 /// Fails unless the caller may create, change or delete the stream. A broker without a policy that only this host can
-/// reach allows local callers, but not proxied or cross-origin requests.
+/// reach allows its own user and root.
 pub(crate) fn authorize_management(
     service: &HttpBatchApiBackend,
     caller: &AuthenticatedHttpCaller,
@@ -87,7 +87,11 @@ fn denied(caller: &AuthenticatedHttpCaller) -> BatchApiError {
         // Respond with 401 rather than 403, because an anonymous caller might succeed with credentials.
         return BatchApiError::new(ErrorKind::Unauthenticated, "authentication_required", "authentication required");
     }
-    BatchApiError::new(ErrorKind::Forbidden, "forbidden", "the caller lacks the required grant")
+    BatchApiError::new(
+        ErrorKind::Forbidden,
+        "forbidden",
+        caller.denial_reason().unwrap_or("the caller lacks the required grant"),
+    )
 }
 
 #[cfg(test)]

@@ -8,11 +8,12 @@ use axum::http::header::VIA;
 use axum::http::{HeaderValue, Request};
 use data_encoding::BASE64URL_NOPAD;
 use serde::{Deserialize, Serialize};
-use streamcast_auth::{Authenticator, FORWARDED_HEADER, GroupSecret, is_local_request, unix_seconds};
+use streamcast_auth::{Authenticator, FORWARDED_HEADER, GroupSecret, unix_seconds};
 use streamcast_proto::percent_decode;
 use streamcast_sys::LogRateLimiter;
 
 use crate::http::auth::caller::{PeerAddress, request_head};
+use crate::http::auth::operator::{LocalPeer, OperatorRequestMarker};
 use crate::http::connection::ControlListenerRequestMarker;
 
 /// Maximum difference between the time of a signature and the receiver's clock.
@@ -31,8 +32,9 @@ static INVALID_SIGNATURE_LOG: LazyLock<Mutex<LogRateLimiter>> = LazyLock::new(Mu
 pub(crate) struct OriginalClient {
     /// The client's address, after applying the first node's trusted proxies.
     pub(super) address: Option<IpAddr>,
-    /// Whether the request came directly from the first node's host.
-    pub(super) is_local: bool,
+    /// Whether the first node identified the client as its operator.
+    #[serde(rename = "is_local")]
+    pub(super) is_operator: bool,
     /// Whether the request arrived on the control API's separate listener.
     pub(super) is_control: bool,
     /// The caller's name in the audit log, if the request arrived on the admin socket.
@@ -53,7 +55,7 @@ impl OriginalClient {
         let via = request.headers().get_all(VIA).iter().filter_map(|value| value.to_str().ok());
         Self {
             address: authenticator.client_address(&head),
-            is_local: is_local_request(&head),
+            is_operator: head.is_operator,
             is_control: request.extensions().get::<ControlListenerRequestMarker>().is_some(),
             socket_principal: None,
             body_tag: Vec::new(),
@@ -119,13 +121,15 @@ pub(crate) fn accept_forwarded<B>(request: &mut Request<B>, authenticator: &Auth
         return;
     };
     request.headers_mut().remove(X_FORWARDED_FOR);
-    if client.is_local {
-        request.headers_mut().remove(VIA);
-    }
     if let Some((principal, node)) = client.socket_principal.as_mut().zip(peer).filter(|_| client.hops == 1) {
         *principal = format!("{principal}@{node}");
     }
     let extensions = request.extensions_mut();
+    // The peer is the forwarding node, which may run as this broker's user.
+    extensions.remove::<LocalPeer>();
+    if client.is_operator {
+        extensions.insert(OperatorRequestMarker);
+    }
     match client.address {
         Some(address) => extensions.insert(PeerAddress(address)),
         None => extensions.remove::<PeerAddress>(),

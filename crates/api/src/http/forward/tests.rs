@@ -309,7 +309,7 @@ fn signature_is_bound_to_the_secret_method_target_and_time() {
         accept_forwarded(&mut request, &authenticator);
         assert!(!request.headers().contains_key(FORWARDED_HEADER));
         let found = OriginalClient::of(&request, &authenticator);
-        assert_eq!((found.hops, found.is_local), (1, false));
+        assert_eq!((found.hops, found.is_operator), (1, false));
         request.extensions().get::<PeerAddress>().map(|peer| peer.0)
     };
     assert_eq!(peer_after(&SECRET, now, "POST", "/a?b"), address);
