@@ -23,7 +23,7 @@ use tower::ServiceExt;
 
 use super::auth::access::ACCESS_PATH;
 use super::auth::caller::AuthenticatedHttpCaller;
-use super::auth::{access, audit};
+use super::auth::{access, audit, operator};
 use super::connection::activity::ConnectionTimeoutTracker;
 use super::connection::admission::RequestAdmission;
 use super::connection::drain::DrainableBody;
@@ -185,6 +185,8 @@ impl HttpRequestDispatcher {
             return text(StatusCode::NOT_IMPLEMENTED, "unsupported Transfer-Encoding; only chunked is supported\n");
         }
         accept_forwarded(&mut request, &self.settings.authenticator);
+        let route = self.route_label(&request);
+        operator::mark_operator(&mut request, route).await;
         let is_in_group = self.settings.router.is_some() || self.settings.authenticator.group_secret().is_some();
         if is_in_group && !self.is_edge() {
             match Box::pin(self.route(request)).await {
