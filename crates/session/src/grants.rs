@@ -16,6 +16,7 @@ use streamcast_shards::{
 };
 
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
+use crate::console_view::ConsoleView;
 use crate::handover::ResumedSession;
 use crate::message::SessionInboxMessage;
 
@@ -58,6 +59,11 @@ impl ConnectionGrantTable {
         })
     }
 
+    /// Returns the part of the console's stream that a connection to it may see; `None` for all of it.
+    pub(super) fn console_view(&self, id: ConnId) -> Option<ConsoleView> {
+        ConsoleView::of(&self.by_conn.get(&id)?.grant)
+    }
+
     /// Returns the name of the connection's principal, or `None` without a policy.
     pub(super) fn principal(&self, id: ConnId) -> Option<&str> {
         Some(self.by_conn.get(&id)?.grant.principal.name())
@@ -96,12 +102,23 @@ impl ConnectionGrantTable {
         expired
     }
 
-    /// Recomputes a grant's expiry under the current policy. A revoked grant expires immediately.
+    /// Whether a connection whose grant has expired may connect again with the same credentials.
+    fn may_reconnect(&self, authenticator: &Authenticator, id: ConnId) -> bool {
+        self.by_conn.get(&id).is_some_and(|tracked| authenticator.revalidate(&tracked.grant).is_some())
+    }
+
+    /// Recomputes a grant's expiry under the current policy. A revoked grant expires immediately, and so does one
+    /// whose console view has changed.
     fn revalidate(&mut self, authenticator: &Authenticator, id: ConnId) {
         let Some(tracked) = self.by_conn.get_mut(&id) else { return };
-        let expires_at = authenticator
-            .revalidate(&tracked.grant)
-            .map_or(Some(SystemTime::UNIX_EPOCH), |principal| principal.expires());
+        let updated = authenticator.revalidate(&tracked.grant);
+        let updated = updated.map(|principal| WebSocketAuthorization { principal, ..tracked.grant.clone() });
+        let expires_at = match updated {
+            Some(updated) if ConsoleView::of(&updated) == ConsoleView::of(&tracked.grant) => {
+                updated.principal.expires()
+            }
+            _ => Some(SystemTime::UNIX_EPOCH),
+        };
         if expires_at == tracked.expires_at {
             return;
         }
@@ -258,6 +275,9 @@ impl PubSubSessionHandler {
             match engine.session(id) {
                 Some(ConnectionSession::Publisher(_)) => {
                     self.end_publisher(engine, id, WebSocketCloseReason::CredentialsExpired)
+                }
+                _ if self.grants.may_reconnect(&self.context.authenticator, id) => {
+                    self.close(engine, id, &WebSocketCloseReason::TryAgainLater)
                 }
                 _ => self.close(engine, id, &WebSocketCloseReason::CredentialsExpired),
             }

@@ -39,6 +39,7 @@ mod app;
 mod append;
 mod backpressure;
 mod conflation;
+mod console_view;
 mod dependencies;
 mod erasure;
 mod feed_budget;

@@ -13,6 +13,7 @@ use streamcast_table::{
     ArrowRowEncoder, ArrowRowFormat, MAX_ARROW_MESSAGE_BYTES, ParquetCodecError, first_offset_in_message,
 };
 
+use crate::console_view::ConsoleView;
 use crate::stream_table::ServedStream;
 
 /// Size of the collected rows at which an Arrow message is completed. It leaves room for one more row and the schema, so
@@ -27,6 +28,8 @@ pub(crate) struct RowOutput {
     projection: Option<RowProjection>,
     /// The columns of Arrow messages; `None` for JSON frames.
     arrow: Option<ArrowRowFormat>,
+    /// Set if the rows are console samples, of which the subscriber may see only a part.
+    console_view: Option<ConsoleView>,
 }
 
 impl RowOutput {
@@ -38,7 +41,12 @@ impl RowOutput {
             // Arrow messages have the columns of the current log, which a migration replaces.
             key += &format!("arrow {:?}", stream.floor);
         }
-        Self { key, projection, arrow }
+        Self { key, projection, arrow, console_view: None }
+    }
+
+    /// Console samples as JSON, with only the streams of `view`.
+    pub(crate) fn for_console(view: ConsoleView) -> Self {
+        Self { key: format!("{view:?}"), projection: None, arrow: None, console_view: Some(view) }
     }
 
     /// The fields that the subscriber receives; `None` for whole rows.
@@ -68,9 +76,12 @@ impl RowOutput {
         }
     }
 
-    /// Converts live JSON frames, which are already projected, to Arrow messages. Returns their frames and the end
-    /// position of each, or `None` if the output is JSON.
+    /// Converts live JSON frames, which are already projected, to Arrow messages or a console view. Returns the new
+    /// frames and the end position of each, or `None` if the frames are sent as they are.
     pub(crate) fn transcode(&self, json_frames: &[u8]) -> Option<(Vec<u8>, Vec<u32>)> {
+        if let Some(view) = &self.console_view {
+            return Some(view.restrict_frames(json_frames));
+        }
         let mut messages = ArrowFrameEncoder::new(self.arrow.as_ref()?);
         let mut frames = Vec::new();
         for frame in iter_frames(json_frames) {

@@ -208,6 +208,9 @@ impl PubSubSessionHandler {
             format,
             self.feed_budget.principal(self.grants.principal(id)),
         )?;
+        if let Some(view) = self.grants.console_view(id) {
+            view.apply_to(&mut selector)?;
+        }
         if (offset.is_some() || !range.is_empty()) && !stream.durable() {
             return Err(WebSocketCloseReason::NotDurable);
         }

@@ -33,7 +33,7 @@ impl ResourcePattern {
 
     /// Returns whether the pattern matches `resource`.
     #[must_use]
-    pub(crate) fn covers(&self, resource: AuthResource<'_>) -> bool {
+    pub fn covers(&self, resource: AuthResource<'_>) -> bool {
         match (self, resource) {
             (Self::Everything, _) | (Self::Collection, AuthResource::Collection) => true,
             (Self::Prefix(prefix), AuthResource::Stream(name)) => name.starts_with(prefix.as_str()),
