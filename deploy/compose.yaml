@@ -1,7 +1,11 @@
-# A broker with Prometheus and Grafana: docker compose -f deploy/compose.yaml up
+# A broker with Prometheus and Grafana. The broker needs an API key before it starts:
 #
-# The broker has no authentication, so all ports are published on loopback only. Under the engine's default seccomp
-# profile it runs on epoll. For io_uring, see Containerfile and add `security_opt: ["seccomp=seccomp.json"]`.
+#   docker compose -f deploy/compose.yaml run --rm broker keys add admin --grant 'data.*=*' --grant 'control.*=*' --file keys.json
+#   docker compose -f deploy/compose.yaml up
+#
+# Only statistics need no key, so that Prometheus can scrape them. All ports are published on loopback only.
+# Under the engine's default seccomp profile the broker runs on epoll. For io_uring, see Containerfile and add
+# `security_opt: ["seccomp=seccomp.json"]`.
 
 name: streamcast
 
@@ -14,6 +18,7 @@ services:
     volumes: ["streams:/data"]
     configs:
       - {source: broker, target: /etc/streamcast.toml}
+      - {source: policy, target: /etc/policy.toml}
     # Must exceed stop_timeout_s in the configuration (default 10 s).
     stop_grace_period: 30s
     ulimits:
@@ -48,9 +53,17 @@ services:
 configs:
   broker:
     content: |
+      [auth]
+      policy = "/etc/policy.toml"
+      keys = "/data/keys.json"
+
       [[stream]]
       name = "events"
       durable = true
+  policy:
+    content: |
+      [anonymous.grants]
+      "stats.read" = "*"
   datasources:
     content: |
       apiVersion: 1

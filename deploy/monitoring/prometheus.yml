@@ -7,7 +7,7 @@ global:
 rule_files: [alerts.yml]
 
 scrape_configs:
-  # With a policy, add `authorization: {credentials_file: ...}` with an API key that has `stats.read` on `*`.
+  # Unless the policy lets anyone read statistics, add `authorization: {credentials_file: ...}` with an API key that has `stats.read` on `*`.
   - job_name: streamcast
     static_configs:
       - targets: ["broker:8765"]

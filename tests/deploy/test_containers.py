@@ -1,6 +1,9 @@
-"""The Helm chart and the compose file. The broker runs with their arguments, but not in a container."""
+"""The image, the Helm chart and the compose file. The broker runs with their arguments, but not in a container."""
 
+import asyncio
 import json
+import re
+import shlex
 import ssl
 import subprocess
 import urllib.request
@@ -11,7 +14,7 @@ import yaml
 
 from deploy.tools import DEPLOY, run
 from harness.server import free_port
-from support.broker import TIMEOUT_S
+from support.broker import TIMEOUT_S, http
 from support.certificates import certificate
 from support.lake_broker import until
 from support.settings import BINARY
@@ -65,12 +68,37 @@ def test_chart_passes_lint_and_its_broker_answers_the_probes(values, tmp_path):
                 assert answer.status == 200
 
 
-def test_compose_file_is_valid_and_its_health_check_works(tmp_path):
+def image_command(home, port: int) -> list[str]:
+    """The image's default arguments, with its files below `home`."""
+    args = json.loads(re.search(r"^CMD (.*)", (DEPLOY / "Containerfile").read_text(), re.MULTILINE)[1])
+    for directory in "etc", "data":
+        (home / directory).mkdir()
+    return [f"{home}{arg}" if arg.startswith("/") else arg.replace("8765", str(port)) for arg in args]
+
+
+def status(port: int, path: str, headers: dict) -> int:
+    return asyncio.run(http(port, "GET", path, headers=headers)).code
+
+
+def test_image_does_not_start_without_authentication(tmp_path):
+    args = image_command(tmp_path, free_port())
+    (tmp_path / "etc/streamcast.toml").write_text("")
+    checked = subprocess.run([BINARY, *args, "--check"], capture_output=True, text=True, timeout=TIMEOUT_S)
+    assert checked.returncode == 2 and "config_insecure_listen" in checked.stderr
+
+
+def test_compose_file_is_valid_and_its_broker_needs_a_key(tmp_path):
     project = json.loads(run("docker-compose", "-f", DEPLOY / "compose.yaml", "config", "--format", "json"))
     assert {port["host_ip"] for service in project["services"].values() for port in service["ports"]} == {"127.0.0.1"}
-    config, port = tmp_path / "streamcast.toml", free_port()
-    config.write_text(project["configs"]["broker"]["content"])
-    check = [word.replace("8765", str(port)) for word in project["services"]["broker"]["healthcheck"]["test"][1:]]
+    broker, port = project["services"]["broker"], free_port()
+    args = [arg.replace("0.0.0.0", "127.0.0.1") for arg in image_command(tmp_path, port)]
+    for config in broker["configs"]:
+        (tmp_path / config["target"].lstrip("/")).write_text(project["configs"][config["source"]]["content"].replace('"/', f'"{tmp_path}/'))
+    add_key = shlex.split(re.search(r"run --rm broker (.*)", (DEPLOY / "compose.yaml").read_text())[1])
+    key = subprocess.check_output([BINARY, *add_key], cwd=tmp_path / "data", text=True).strip()
+    check = [word.replace("8765", str(port)) for word in broker["healthcheck"]["test"][1:]]
     assert subprocess.run(check, capture_output=True, timeout=TIMEOUT_S).returncode != 0
-    with serving(["--config", config, "--root", tmp_path / "root", "--listen", f"127.0.0.1:{port}", "--insecure"], tmp_path):
+    with serving(args, tmp_path):
         subprocess.run(check, check=True, timeout=TIMEOUT_S)
+        assert status(port, "/metrics", {}) == 200
+        assert [status(port, "/v1/streams/events/entries", headers) for headers in ({}, {"Authorization": f"Bearer {key}"})] == [401, 200]
