@@ -153,8 +153,8 @@ impl CommitResultListener for CommitToShardsDispatcher {
         self.wake_backpressured_streams();
     }
 
-    fn claimed(&mut self, _stream: u32, token: u64, last_seq: u64, last_offset: Option<i64>) {
-        self.send_to_connection(token, |conn| SessionInboxMessage::Claimed { conn, last_seq, last_offset });
+    fn claimed(&mut self, _stream: u32, token: u64, mark: streamcast_proto::PublisherSequenceMark) {
+        self.send_to_connection(token, |conn| SessionInboxMessage::Claimed { conn, mark });
     }
 
     fn claim_failed(&mut self, _stream: u32, token: u64, detail: String) {

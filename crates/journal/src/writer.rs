@@ -9,7 +9,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded, unbounded};
-use streamcast_proto::{CommitProof, JournalStreamMetadata, PublisherProcessIdentity, PublisherSequenceMark};
+use streamcast_proto::{
+    CommitProof, DIGEST_RUN_ID, JournalStreamMetadata, PublisherProcessIdentity, PublisherSequenceMark,
+};
 use streamcast_sys::{BrokerTelemetry, ShardWriterYieldFlags, now_us, request_time_slice, try_pin_current_thread};
 
 use self::collect::WriterJobOrStop;
@@ -226,9 +228,10 @@ struct WriterThread {
 }
 
 /// Whether a reconnecting exactly-once publisher must be fenced because another instance has committed rows under the
-/// same publisher id. It would otherwise mistake those rows for its own unacknowledged rows.
+/// same publisher id. It would otherwise mistake those rows for its own unacknowledged rows. A publisher that sends
+/// digests makes this check itself.
 fn is_superseded_run(run: PublisherProcessIdentity, mark: PublisherSequenceMark) -> bool {
-    mark.run != run.id && run.after.is_some_and(|after| after < mark.last_seq)
+    run.id != DIGEST_RUN_ID && mark.run != run.id && run.after.is_some_and(|after| after < mark.last_seq)
 }
 
 impl WriterThread {
@@ -578,7 +581,7 @@ impl WriterThread {
             state.release(&publisher, token);
             return self.sink.superseded(state.id, token);
         }
-        self.sink.claimed(state.id, token, mark.last_seq, mark.last_offset);
+        self.sink.claimed(state.id, token, mark);
     }
 
     /// Applies the checkpoint policy after a transaction and updates the WAL metrics.

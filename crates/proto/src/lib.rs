@@ -130,7 +130,7 @@ pub use wire::row::{
     DecodedRow, RowFrameEncoder, RowTooLarge, build_block, check_row_size, frame_bytes_below, offset_of_frame,
     row_frame_bytes, row_of_frame, timestamp_of_frame,
 };
-pub use wire::run::{PublisherProcessIdentity, RUN_HEADER};
+pub use wire::run::{DIGEST_RUN_ID, PublisherProcessIdentity, RUN_HEADER, split_digest};
 pub use wire::target::{
     ConflationQueryParams, InvalidRequestTarget, MAX_PUBLISHER_ID_BYTES, OffsetQueryParam, RequestTarget, WireFormat,
     is_managed_name, parse_target, percent_decode, target_access,

@@ -483,9 +483,7 @@ impl App for PubSubSessionHandler {
                 self.sequence_live_rows(engine, live);
                 self.release_fanout_bytes(stream, bytes);
             }
-            SessionInboxMessage::Claimed { conn, last_seq, last_offset } => {
-                self.on_claimed(engine, conn, last_seq, last_offset)
-            }
+            SessionInboxMessage::Claimed { conn, mark } => self.on_claimed(engine, conn, mark),
             SessionInboxMessage::ClaimFailed { conn, detail } => {
                 tracing::error!(detail, "cannot read a publisher's mark");
                 self.close(engine, conn, &WebSocketCloseReason::InternalError);

@@ -126,10 +126,8 @@ pub enum SessionInboxMessage {
     Claimed {
         /// The connection that now has exclusive use of the publisher id for exactly-once publishing.
         conn: ConnId,
-        /// Sequence number of the publisher's last committed row.
-        last_seq: u64,
-        /// Offset of the publisher's last committed row, if any.
-        last_offset: Option<i64>,
+        /// The publisher's committed mark.
+        mark: streamcast_proto::PublisherSequenceMark,
     },
     /// A connection could not take ownership of a publisher id, because the id's last committed sequence number could
     /// not be read.

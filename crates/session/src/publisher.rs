@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use streamcast_auth::{Quota, QuotaAccount};
 use streamcast_journal::{AppendOutcome, AppendRequest, FrameRefusal, PublishFrames, WriterJob};
 use streamcast_proto::{
-    BorrowedGreetingFrame, MemberOrder, OPCODE_TEXT, PublishFrame, PublishFrameError, PublisherProcessIdentity,
-    PublisherResumePositionRef, RequestTarget, WebSocketCloseReason, WireFormat, push_bad_frame_reply,
-    push_commit_failed_reply, push_frame, push_gap_reply, push_ok_reply, push_rejected_reply,
+    BorrowedGreetingFrame, DIGEST_RUN_ID, MemberOrder, OPCODE_TEXT, PublishFrame, PublishFrameError,
+    PublisherProcessIdentity, PublisherResumePositionRef, PublisherSequenceMark, RequestTarget, WebSocketCloseReason,
+    WireFormat, push_bad_frame_reply, push_commit_failed_reply, push_frame, push_gap_reply, push_ok_reply,
+    push_rejected_reply,
 };
 use streamcast_shards::ConnId;
 use streamcast_sys::now_us;
@@ -104,6 +105,10 @@ pub struct PublisherSession {
     pub(super) rate_limited: Option<QuotaAccount>,
     /// Whether reading is paused because the client is above its publish rate.
     pub(super) is_throttled: bool,
+    /// Whether the publisher's run is [`DIGEST_RUN_ID`].
+    has_digests: bool,
+    /// The digest of the frame that was parsed last. A frame is submitted or dropped before the next is parsed.
+    digest: Option<u64>,
     ending: Option<PublisherCloseAction>,
     counted: bool,
 }
@@ -196,6 +201,8 @@ impl PubSubSessionHandler {
             expanded_bytes: 0,
             rate_limited: self.quotas.account(id).filter(|account| account.has_publish_rate()).cloned(),
             is_throttled: false,
+            has_digests: publisher.is_some() && run.id == DIGEST_RUN_ID,
+            digest: None,
             ending: None,
             counted: true,
         };
@@ -253,17 +260,17 @@ impl PubSubSessionHandler {
         EncodedGreeting::new(&greeting).queue(engine, id, self.handover.finish_resuming(id));
     }
 
-    pub(super) fn on_claimed(
-        &mut self,
-        engine: &mut PubSubShardEngine,
-        id: ConnId,
-        last_seq: u64,
-        last_offset: Option<i64>,
-    ) {
+    pub(super) fn on_claimed(&mut self, engine: &mut PubSubShardEngine, id: ConnId, mark: PublisherSequenceMark) {
         let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         let (stream, Some(publisher)) = (Arc::clone(&session.stream), session.publisher.clone()) else { return };
         session.greeted = true;
-        let mark = PublisherResumePositionRef { id: &publisher, last_seq, last_offset };
+        let digest = session.has_digests.then_some(mark.run);
+        let mark = PublisherResumePositionRef {
+            id: &publisher,
+            last_seq: mark.last_seq,
+            last_offset: mark.last_offset,
+            digest,
+        };
         self.greet_publisher(engine, id, &stream, Some(mark));
         self.resume_if_allowed(engine, id);
     }
@@ -388,6 +395,8 @@ impl PubSubSessionHandler {
             };
         };
         self.context.telemetry.writer.queued_bytes.fetch_add(bytes as i64, Relaxed);
+        let mut frames = PublishFrames::default();
+        frames.digest = session.digest;
         let append = AppendRequest {
             stream: journal_id,
             generation: stream.counters.generation,
@@ -395,7 +404,7 @@ impl PubSubSessionHandler {
             claim: session.publisher.clone(),
             first_seq: frame.first_seq,
             rows: frame.rows,
-            frames: PublishFrames::default(),
+            frames,
             ts_us,
             insert: None,
         };

@@ -271,7 +271,7 @@ impl<F: FnMut() + Send> CommitResultListener for CallbackSink<F> {
     fn deliver(&mut self, _: GroupCommitResult) {
         (self.0)();
     }
-    fn claimed(&mut self, _: u32, _: u64, _: u64, _: Option<i64>) {}
+    fn claimed(&mut self, _: u32, _: u64, _: streamcast_proto::PublisherSequenceMark) {}
     fn claim_failed(&mut self, _: u32, _: u64, _: String) {}
     fn superseded(&mut self, _: u32, _: u64) {}
     fn set_interest(&mut self, _: u32, _: usize, _: bool) {}

@@ -47,8 +47,8 @@ impl CommitResultListener for RecordingSink {
         let _ = self.0.send(SinkEvent::Commit(commit));
     }
 
-    fn claimed(&mut self, _stream: u32, token: u64, last_seq: u64, last_offset: Option<i64>) {
-        let _ = self.0.send(SinkEvent::Claimed { token, last_seq, last_offset });
+    fn claimed(&mut self, _stream: u32, token: u64, mark: streamcast_proto::PublisherSequenceMark) {
+        let _ = self.0.send(SinkEvent::Claimed { token, last_seq: mark.last_seq, last_offset: mark.last_offset });
     }
 
     fn claim_failed(&mut self, _stream: u32, _token: u64, _detail: String) {

@@ -3,7 +3,7 @@
 use std::sync::{Arc, mpsc};
 use std::time::Instant;
 
-use streamcast_proto::{EncodedFrameBatch, PublisherProcessIdentity, RowBatch, SequenceNumber};
+use streamcast_proto::{EncodedFrameBatch, PublisherProcessIdentity, PublisherSequenceMark, RowBatch, SequenceNumber};
 
 use super::plan::insert::HttpInsertPreconditions;
 use super::validation::{FrameRefusal, FrameValidationRequest, FrameValidationResult, PublishFrames};
@@ -224,9 +224,8 @@ pub trait CommitResultListener: Send {
     fn deliver(&mut self, commit: GroupCommitResult);
 
     /// Reports that connection `token` now holds the publisher id that it asked for with [`WriterJob::Claim`].
-    /// `last_seq` and `last_offset` identify the last row committed under that id, including rows that the previous
-    /// holder had queued.
-    fn claimed(&mut self, stream: u32, token: u64, last_seq: u64, last_offset: Option<i64>);
+    /// `mark` identifies the last row committed under that id, including rows that the previous holder had queued.
+    fn claimed(&mut self, stream: u32, token: u64, mark: PublisherSequenceMark);
 
     /// Reports that a [`WriterJob::Claim`] failed because the stream has stopped or the mark could not be read.
     fn claim_failed(&mut self, stream: u32, token: u64, detail: String);

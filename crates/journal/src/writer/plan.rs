@@ -313,7 +313,8 @@ impl TransactionPlan {
     ) {
         let (token, frames) = (append.token, append.frames.count());
         let writer = holder.principal.and_then(|principal| Some((append.claim.clone()?, principal)));
-        let pending = self.evaluate(stream, state, append, holder.run, load);
+        let run = append.frames.digest.unwrap_or(holder.run);
+        let pending = self.evaluate(stream, state, append, run, load);
         if let (Some((publisher, principal)), PendingAppendOutcome::Appended { first: Some(_), .. }) =
             (writer, &pending)
         {

@@ -71,6 +71,8 @@ pub enum FrameRefusal {
 pub struct PublishFrames {
     /// Index of the first row of each frame after the first.
     starts: Vec<u32>,
+    /// The digest that an exactly-once frame carried, which is stored with the mark in place of the run number.
+    pub digest: Option<u64>,
     /// Version of the validator that has checked the frames; 0 if none has.
     pub(super) validator_version: u64,
     /// The frames that the validator refused, by ascending frame index.

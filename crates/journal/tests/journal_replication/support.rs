@@ -138,8 +138,8 @@ impl CommitResultListener for Listener {
         commit.outcomes.into_iter().for_each(|(_, _, outcome)| drop(self.answers.send(Answer::Outcome(outcome))));
     }
 
-    fn claimed(&mut self, _: u32, _: u64, last_seq: u64, _: Option<i64>) {
-        drop(self.answers.send(Answer::Claimed(last_seq)));
+    fn claimed(&mut self, _: u32, _: u64, mark: streamcast_proto::PublisherSequenceMark) {
+        drop(self.answers.send(Answer::Claimed(mark.last_seq)));
     }
 
     fn claim_failed(&mut self, _: u32, _: u64, _: String) {

@@ -62,7 +62,7 @@ impl CommitResultListener for CountingSink {
     fn deliver(&mut self, commit: GroupCommitResult) {
         let _ = self.0.send(commit.outcomes.len());
     }
-    fn claimed(&mut self, _: u32, _: u64, _: u64, _: Option<i64>) {}
+    fn claimed(&mut self, _: u32, _: u64, _: streamcast_proto::PublisherSequenceMark) {}
     fn claim_failed(&mut self, _: u32, _: u64, _: String) {}
     fn superseded(&mut self, _: u32, _: u64) {}
     fn set_interest(&mut self, _: u32, _: usize, _: bool) {}

@@ -23,7 +23,8 @@ pub struct PublisherSequenceMark {
     /// Offset of the publisher's last row; `None` while `last_seq` is 0.
     pub last_offset: Option<i64>,
     /// Id of the publishing process that sent the last row, from its `streamcast-run` header
-    /// (docs/reference/protocol.md#runs); 0 if it sent no header.
+    /// (docs/reference/protocol.md#runs); 0 if it sent no header. For [`crate::DIGEST_RUN_ID`], it is the digest
+    /// that came with the last row.
     pub run: u64,
 }
 

@@ -75,6 +75,8 @@ pub struct PublisherResumePositionRef<'a> {
     pub last_seq: u64,
     /// Offset of the publisher's last appended row; `None` while `last_seq` is 0.
     pub last_offset: Option<i64>,
+    /// The digest stored with the mark; `None` unless the connection's run is [`crate::DIGEST_RUN_ID`].
+    pub digest: Option<u64>,
 }
 
 impl BorrowedGreetingFrame<'_> {
@@ -154,6 +156,10 @@ impl BorrowedGreetingFrame<'_> {
             out.extend_from_slice(itoa::Buffer::new().format(mark.last_seq).as_bytes());
             push_key(&mut out, "last_offset");
             push_optional_integer(&mut out, mark.last_offset);
+            if let Some(digest) = mark.digest {
+                push_key(&mut out, "digest");
+                push_string(&mut out, &format!("{digest:016x}"));
+            }
             out.push(b'}');
         }
         out.push(b'}');
@@ -248,6 +254,9 @@ pub struct PublisherResumePosition {
     /// Offset of the publisher's last stored row.
     #[serde(default)]
     pub last_offset: Option<u64>,
+    /// The digest stored with the mark, in hexadecimal (docs/reference/protocol.md#input-digests).
+    #[serde(default)]
+    pub digest: Option<String>,
 }
 
 impl GreetingFrame {
@@ -314,7 +323,12 @@ mod tests {
             snapshot: None,
             format: WireFormat::Json,
             heartbeat_s: None,
-            publisher: Some(PublisherResumePositionRef { id: "en r/1", last_seq: u64::MAX, last_offset: Some(5) }),
+            publisher: Some(PublisherResumePositionRef {
+                id: "en r/1",
+                last_seq: u64::MAX,
+                last_offset: Some(5),
+                digest: None,
+            }),
         };
         assert_eq!(
             json(&greeting),
@@ -333,7 +347,7 @@ mod tests {
         assert_eq!((greeting.end_offset, greeting.replay), (Some(5), Some((2, 5))));
         assert_eq!(
             greeting.publisher,
-            Some(PublisherResumePosition { id: "p".into(), last_seq: 3, last_offset: Some(4) })
+            Some(PublisherResumePosition { id: "p".into(), last_seq: 3, last_offset: Some(4), digest: None })
         );
         let live = r#"{"streamcast":5,"stream":"l","end_offset":null,"new":{}}"#;
         assert!(GreetingFrame::parse(live).is_ok_and(|greeting| !greeting.durable && greeting.stream_id.is_none()));
@@ -355,7 +369,7 @@ mod tests {
             conflate: Some((&columns, 100)),
             until_us: Some(9),
             snapshot: Some(SnapshotSummary { rows: 1, end_offset: 2 }),
-            publisher: Some(PublisherResumePositionRef { id: "p", last_seq: 3, last_offset: Some(5) }),
+            publisher: Some(PublisherResumePositionRef { id: "p", last_seq: 3, last_offset: Some(5), digest: None }),
             ..BorrowedGreetingFrame::default()
         });
         let expected = GreetingFrame {
@@ -373,7 +387,12 @@ mod tests {
             conflate: Some(columns.to_vec()),
             until: Some(9),
             snapshot: Some(SnapshotSummary { rows: 1, end_offset: 2 }),
-            publisher: Some(PublisherResumePosition { id: "p".to_owned(), last_seq: 3, last_offset: Some(5) }),
+            publisher: Some(PublisherResumePosition {
+                id: "p".to_owned(),
+                last_seq: 3,
+                last_offset: Some(5),
+                digest: None,
+            }),
         };
         assert_eq!(GreetingFrame::parse(&encoded), Ok(expected));
     }

@@ -4,6 +4,18 @@
 /// Name of the HTTP header that identifies a publisher run.
 pub const RUN_HEADER: &str = "streamcast-run";
 
+/// The run number of a publisher that sends a digest with each frame. The broker stores the digest with the mark, in
+/// place of the run number (docs/reference/protocol.md#input-digests).
+pub const DIGEST_RUN_ID: u64 = u64::MAX - 1;
+
+/// Splits `["DIGEST",FRAME]`, where the digest is 16 hexadecimal digits. Returns `None` for any other frame.
+#[must_use]
+pub fn split_digest(frame: &[u8]) -> Option<(u64, &[u8])> {
+    let (digits, rest) = frame.strip_prefix(b"[\"")?.split_at_checked(16)?;
+    let digest = u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()?;
+    Some((digest, rest.strip_prefix(b"\",")?.strip_suffix(b"]")?))
+}
+
 /// Text that separates the publishing process's id from its last acknowledged sequence number in the `streamcast-run`
 /// header.
 const AFTER_SEPARATOR: &str = " after ";

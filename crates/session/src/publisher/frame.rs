@@ -13,6 +13,9 @@ impl PublisherSession {
         parser: &mut PublishFrameParser,
         payload: &[u8],
     ) -> Result<PublishFrame, PublishFrameError> {
+        let digested = if self.has_digests { streamcast_proto::split_digest(payload) } else { None };
+        self.digest = digested.map(|(digest, _)| digest);
+        let payload = digested.map_or(payload, |(_, frame)| frame);
         let numbering =
             if self.publisher.is_some() { PublishFrameFormat::ExactlyOnce } else { PublishFrameFormat::Plain };
         let parser = parser.limit_rows(self.stream.settings.max_row_bytes);
