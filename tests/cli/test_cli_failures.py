@@ -55,15 +55,16 @@ class PublishCommand(CliTestCase):
         self.assertEqual(await self.through_failed_commits("--publisher", "p", "--batch", 10), list(range(1000)))
 
     async def test_unsequenced_rows_are_retried_after_failed_commits(self):
-        self.assertEqual(sorted(await self.through_failed_commits("--batch", 10)), list(range(1000)))
+        self.assertEqual(await self.through_failed_commits("--batch", 10), list(range(1000)))
 
-    async def test_unsequenced_batches_that_fail_together_are_retried_in_order(self):
+    async def test_unsequenced_batch_that_fails_repeatedly_is_not_overtaken(self):
         _, greeting = await self.broker.attach("r", "?publish")
         stored = []
 
         async def fail_three(peer):
             await peer.send(json.dumps(greeting))
-            for _ in [await peer.recv() for _ in range(3)]:
+            for _ in range(3):
+                await peer.recv()
                 await peer.send('{"error":"commit_failed","detail":"full"}')
             async for frame in peer:
                 stored.append(json.loads(frame)["id"])
@@ -75,8 +76,7 @@ class PublishCommand(CliTestCase):
 
     async def test_failed_commits_are_not_retried_after_the_retry_timeout(self):
         with failing_commits(self.broker):
-            # Use a window of 1: further in-flight frames would be stored once the broker recovers.
-            output = await self.command("publish", self.broker.uri("r"), self.input, "--retry", 0, "--window", 1, code=3)
+            output = await self.command("publish", self.broker.uri("r"), self.input, "--retry", 0, code=3)
         self.assertIn("error: the broker failed to commit rows", output)
         self.assertIn("note: rows in flight may have been stored", output)
         self.assertEqual(await ids(self.broker), [])
@@ -122,7 +122,7 @@ class PublishCommand(CliTestCase):
                 await self.broker.restart(kill=True)
                 is_over = True
                 self.assertRegex(await self.end(process, 3), f"(?s){re.escape(reason)}.*after 0 rows of this input")
-        # A run that starts at the first row is fenced too, unless the other run also started there.
+        # A run that starts at the first row stops too, unless the other run stored the same rows from there.
         header = b"streamcast-run:"
         for options, more, code in (("--publisher", "q"), ("--continue",), 3), (("--publisher", "s"), (), 0):
             is_greeted = is_over = False
@@ -131,7 +131,7 @@ class PublishCommand(CliTestCase):
                 await wait_for_stderr(process, "retrying in")
                 await self.command("publish", self.broker.uri("r"), *options, *more, given=lines(3))
                 is_over = True
-                self.assertEqual("[publisher_superseded]" in await self.end(process, code), code == 3)
+                self.assertEqual("[publisher_id_in_use]" in await self.end(process, code), code == 3)
 
     async def test_retry_timeout_resets_whenever_rows_are_stored_or_rejected(self):
         """The timeout is shorter than one backoff, so two consecutive failures would end the run."""

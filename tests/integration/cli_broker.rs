@@ -211,9 +211,7 @@ fn oversized_rows_are_rejected_and_batches_split() {
     let (code, stderr) = broker.publish("small", &[], &(rows(1..=50) + &large + &rows(52..=60)));
     assert_eq!(code, 1, "{stderr}");
     assert!(stderr.contains("line 51: rejected: a row of 419 bytes"), "{stderr}");
-    let mut ids = broker.ids("small", 59);
-    ids.sort_unstable();
-    assert_eq!(ids, (1..=50).chain(52..=60).collect::<Vec<_>>());
+    assert_eq!(broker.ids("small", 59), (1..=50).chain(52..=60).collect::<Vec<_>>());
 }
 
 #[test]

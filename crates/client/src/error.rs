@@ -269,4 +269,11 @@ pub enum PublisherMarkMismatch {
         /// Last sequence number that the broker has stored for this publisher.
         last_seq: u64,
     },
+    /// Error: after a reconnect, the digest of the publisher's stored rows is not that of the rows that this run sent.
+    #[error("the broker has {last_seq} rows from this publisher, but they are not those of this run")]
+    #[diagnostic(code(publisher_id_in_use), help("Another client publishes under the same id. Give each its own."))]
+    OtherRows {
+        /// Last sequence number that the broker has stored for this publisher.
+        last_seq: u64,
+    },
 }

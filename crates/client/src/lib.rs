@@ -74,6 +74,7 @@ pub use history::{
 };
 pub use publish::batch::{DeadLetterLines, PublishBatchLimits, PublishInputBatcher, PublishInputEvent};
 pub use publish::connection::PublisherConnection;
+pub use publish::digest::InputDigest;
 pub use publish::input::{JsonLinesItem, MAX_LINE_BYTES, read_lines};
 pub use publish::publisher::{Ack, BatchAck, PublishError, Publisher, PublisherBuilder};
 pub use publish::reconnecting::{PublishEvent, PublishInputError, PublishOptions, publish_input};

@@ -27,14 +27,19 @@ use crate::cli::print::{pluralize, print_stderr};
 use crate::cli::runtime::{ShutdownSignals, block_on_and_shut_down, client_runtime};
 use crate::cli::stream_url::stream_address;
 
+/// Default number of rows per batch with a publisher id, when batches are pipelined.
+const PIPELINED_BATCH_ROWS: u32 = 100;
+
+/// Default number of rows per batch without a publisher id, when each batch costs a round trip and a commit.
+const SERIAL_BATCH_ROWS: u32 = 4_000;
+
 /// Publish rows to a stream, one JSON object per line
 ///
-/// Sends pipelined batches, reconnects when needed, and exits once every row is acknowledged. A rejected batch is
-/// retried row by row, which can reorder rows unless --publisher or --window 1 is given.
+/// Stores the rows in the order of the input, reconnects when needed, and exits once every row is acknowledged.
 ///
 /// Without --publisher, rows resent after a reconnect may be stored twice. With --publisher, rerun the same input after
-/// any failure: stored rows are skipped. A new input needs a new id or --continue. A rejected row stops such a run
-/// unless --refused is given.
+/// any failure, or once it has grown: stored rows are skipped. Another input is refused, and needs a new id or
+/// --continue. A rejected row stops such a run unless --refused is given.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples_and_exit_codes(&[
     "publish trades rows.ndjson",
@@ -46,16 +51,16 @@ pub(crate) struct PublishCommandArgs {
     /// Input file; - is stdin
     #[arg(default_value = "-")]
     file: PathBuf,
-    /// Maximum rows per batch; a batch is stored atomically
-    #[arg(long, value_name = "ROWS", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    batch: u32,
+    /// Maximum rows per batch; a batch is stored atomically [default: 4000, or 100 with --publisher]
+    #[arg(long, value_name = "ROWS", value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    batch: Option<u32>,
     /// Maximum bytes per batch
     #[arg(long, value_name = "BYTES", default_value_t = 262_144, value_parser = clap::value_parser!(u32).range(1..))]
     batch_bytes: u32,
     /// Milliseconds to wait for a batch to fill
     #[arg(long, value_name = "MS", default_value_t = 5, value_parser = clap::value_parser!(u32).range(0..=60_000))]
     linger: u32,
-    /// Maximum unacknowledged batches
+    /// Maximum unacknowledged batches with --publisher; otherwise one batch is sent at a time, to keep the order
     #[arg(long, value_name = "BATCHES", default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=4_096))]
     window: u32,
     /// Publisher id, 1 to 128 bytes, for a stream with exactly-once enabled [default: none]
@@ -65,6 +70,10 @@ pub(crate) struct PublishCommandArgs {
     /// older, which may lose rows unnoticed behind the Python server or a proxy that drops headers
     #[arg(long = "continue")]
     continued: bool,
+    /// Skip as many rows as --publisher has stored, even if they are not known to be those of this input, as when
+    /// another client stored them
+    #[arg(long, conflicts_with = "continued")]
+    skip_unverified: bool,
     /// Append rejected rows to this file as JSON lines; with --publisher, pass the same file to every rerun [default:
     /// none]
     #[arg(long, value_name = "FILE")]
@@ -92,8 +101,9 @@ pub(crate) fn run(args: PublishCommandArgs) -> CliResult {
             .or_exit(CliExitCode::File)?;
     let input =
         open(&args.file).map_err(|source| CliError::Input { path: args.file, source }).or_exit(CliExitCode::File)?;
+    let default_rows = if publisher.is_some() { PIPELINED_BATCH_ROWS } else { SERIAL_BATCH_ROWS };
     let limits = PublishBatchLimits {
-        rows: args.batch as usize,
+        rows: args.batch.unwrap_or(default_rows) as usize,
         bytes: args.batch_bytes as usize,
         linger: Duration::from_millis(args.linger.into()),
     };
@@ -102,6 +112,7 @@ pub(crate) fn run(args: PublishCommandArgs) -> CliResult {
         publisher,
         stream_id: dead_letters.stream_id.clone(),
         continued: args.continued,
+        skip_unverified: args.skip_unverified,
         window_frames: args.window as usize,
         connect_retry_timeout: args.wait,
         reconnect_timeout: args.retry,
@@ -119,8 +130,8 @@ pub(crate) fn run(args: PublishCommandArgs) -> CliResult {
         publish_input(&options, &mut batches, signals.next(), report).await
     });
     progress.finish();
-    if let Some(warning) = dead_letters.rerun_warning() {
-        print_stderr(warning);
+    if let Some(note) = dead_letters.rerun_note() {
+        print_stderr(note);
     }
     if let Some(source) = write_error.or_else(|| dead_letters.sync().err()) {
         return Err(
@@ -173,10 +184,8 @@ fn handle_event(
         }
         PublishEvent::AlreadyStored(rows) => {
             progress.skipped += rows;
-            // Report skipped rows even with --quiet: if this publisher id was used with a different input before, new
-            // rows are being dropped as duplicates.
             progress.always_note(&format!(
-                "the broker already has {} from this publisher; skipping as many at the start of the input",
+                "the broker already has {} from this publisher; skipped as many at the start of the input",
                 pluralize(rows, "row")
             ));
         }
@@ -230,7 +239,9 @@ fn exit_status(
             let help = format!("Fix the row and {rerun}. To skip rejected rows instead, pass --refused FILE.");
             CliExitCode::Failed.report(&TypeErasedDiagnostic::new(&error).suggest(help))
         }
-        Some(Err(error @ PublishInputError::Unlisted { .. })) => CliExitCode::Failed.report(&error),
+        Some(Err(error @ (PublishInputError::Unlisted { .. } | PublishInputError::OtherInput { .. }))) => {
+            CliExitCode::Failed.report(&error)
+        }
         Some(Err(PublishInputError::Client(error)))
             if progress.connected && (options.continued || error.is_retryable_after_connect()) =>
         {

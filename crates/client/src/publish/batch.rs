@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
+use super::digest::InputDigest;
 use super::input::JsonLinesItem;
 use super::window::{InputLine, RejectedLine};
 
@@ -27,8 +28,7 @@ pub type DeadLetterLines = HashMap<u64, Vec<String>>;
 /// Error text for an input line that an earlier publish attempt wrote to the dead-letter file, and whose text has
 /// changed since.
 const DEAD_LETTER_CHANGED: &str = "this line has changed since an earlier run rejected it, and later rows may already hold its \
-    sequence number; publish it separately, without this publisher id. If lines were added or removed, rows will be \
-    skipped or stored twice";
+    sequence number; publish it separately, without this publisher id";
 
 /// The next item produced by an [`PublishInputBatcher`].
 #[derive(Debug, PartialEq, Eq)]
@@ -40,6 +40,15 @@ pub enum PublishInputEvent {
     /// Error: while skipping already published rows, an invalid line was found that the dead-letter file does not list.
     /// The input has probably changed since it was first published. Holds the line number.
     Unlisted(u64),
+    /// The rows that the broker already has were skipped.
+    Skipped {
+        /// Number of skipped rows.
+        rows: u64,
+        /// Digest of the skipped rows.
+        digest: InputDigest,
+    },
+    /// Error: the input does not begin with the rows that the broker has. Holds their number.
+    OtherInput(u64),
     /// The input has ended, and no more batches follow.
     End,
     /// Error: the input to publish could not be read. Holds the error message.
@@ -60,6 +69,11 @@ pub struct PublishInputBatcher {
     dead_letters: DeadLetterLines,
     /// Number of input rows still to be skipped because the broker has already stored them.
     skip: u64,
+    /// Number of rows that have been skipped.
+    skipped: u64,
+    skipped_digest: InputDigest,
+    /// The digest that the skipped rows must have, if they are checked.
+    expected_digest: Option<InputDigest>,
 }
 
 impl PublishInputBatcher {
@@ -82,12 +96,16 @@ impl PublishInputBatcher {
             ended: false,
             dead_letters,
             skip: 0,
+            skipped: 0,
+            skipped_digest: InputDigest::default(),
+            expected_digest: None,
         }
     }
 
-    /// Skips the next `rows` valid rows of the input.
-    pub fn skip(&mut self, rows: u64) {
+    /// Skips the next `rows` valid rows of the input. With `expected`, they must have that digest.
+    pub fn skip(&mut self, rows: u64, expected: Option<InputDigest>) {
         self.skip = rows;
+        self.expected_digest = expected;
     }
 
     /// Returns the number of rows still to be skipped. A non-zero count at the end means the input is shorter than what
@@ -132,7 +150,11 @@ impl PublishInputBatcher {
         while let Some(input) = self.pending.pop_front() {
             let Some(input) = self.filter_dead_letter(input) else { continue };
             match input {
-                JsonLinesItem::Row(_) if self.skip > 0 => self.skip -= 1,
+                JsonLinesItem::Row(line) if self.skip > 0 => {
+                    if let Some(event) = self.skip_row(line) {
+                        return Some(event);
+                    }
+                }
                 JsonLinesItem::Row(line) => {
                     let fits = self.bytes + line.text.len() <= self.limits.bytes;
                     if !self.batch.is_empty() && !fits {
@@ -168,6 +190,21 @@ impl PublishInputBatcher {
             (true, false) => Some(self.flush()),
             (false, _) => None,
         }
+    }
+
+    /// Skips one row. Returns an event after the last one, or as soon as the input is known to be another.
+    fn skip_row(&mut self, line: InputLine) -> Option<PublishInputEvent> {
+        self.skip -= 1;
+        self.skipped += 1;
+        let digest = self.skipped_digest.followed_by(&[line]);
+        self.skipped_digest = digest;
+        let is_last = self.skip == 0;
+        if let Some(expected) = self.expected_digest
+            && (!digest.may_share_first_row(expected) || is_last && digest != expected)
+        {
+            return Some(PublishInputEvent::OtherInput(self.skipped + self.skip));
+        }
+        is_last.then_some(PublishInputEvent::Skipped { rows: self.skipped, digest })
     }
 
     /// Checks an input line against the dead-letter file. A line listed there is skipped if its text is unchanged, and
@@ -219,6 +256,8 @@ mod tests {
                 }
                 PublishInputEvent::Rejected(rejected) => format!("!{}", rejected.line.number),
                 PublishInputEvent::Unlisted(line) => format!("?{line}"),
+                PublishInputEvent::Skipped { .. } => continue,
+                PublishInputEvent::OtherInput(rows) => format!("other than {rows}"),
                 PublishInputEvent::Failed(error) => error,
                 PublishInputEvent::End => return seen,
             });
@@ -264,7 +303,7 @@ mod tests {
         drop(sender);
         let dead_letters = DeadLetterLines::from([(2, vec!["{}".to_owned()]), (3, vec![String::new()])]);
         let mut batches = PublishInputBatcher::new(receiver, limits(10, 1_000), dead_letters);
-        batches.skip(2);
+        batches.skip(2, None);
         assert_eq!(all(batches).await, ["!5", "6 7", "gone"]);
     }
 
@@ -276,7 +315,7 @@ mod tests {
         drop(sender);
         let dead_letters = DeadLetterLines::from([(2, vec!["{\"a\":1}".to_owned()])]);
         let mut batches = PublishInputBatcher::new(receiver, limits(10, 1_000), dead_letters);
-        batches.skip(2);
+        batches.skip(2, None);
         assert_eq!(all(batches).await, ["!2", "4"]);
     }
 
@@ -290,7 +329,7 @@ mod tests {
             limits(10, 1_000),
             DeadLetterLines::from([(1, vec!["junk".to_owned()])]),
         );
-        batches.skip(1);
+        batches.skip(1, None);
         assert_eq!(all(batches).await, ["!1", "?2", "!4"]);
     }
 

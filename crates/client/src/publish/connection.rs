@@ -3,6 +3,7 @@
 
 use streamcast_proto::{GreetingFrame, PublishReply, PublisherResumePosition};
 
+use super::digest::InputDigest;
 use crate::address::StreamAddress;
 use crate::connection::{BrokerConnection, ConnectionOptions};
 use crate::error::ClientError;
@@ -44,6 +45,11 @@ impl PublisherConnection {
     #[must_use]
     pub fn mark(&self) -> Option<&PublisherResumePosition> {
         self.greeting.publisher.as_ref()
+    }
+
+    /// Returns the digest stored with the mark; `None` unless the broker keeps digests for this connection.
+    pub(super) fn digest(&self) -> Option<InputDigest> {
+        InputDigest::parse(self.mark()?.digest.as_deref()?)
     }
 
     /// Queues a publish frame. It is written while [`PublisherConnection::reply`] is being polled.

@@ -10,7 +10,7 @@ use super::window::{InputLine, RejectedLine};
 /// Maximum length of an input line, in bytes.
 pub const MAX_LINE_BYTES: usize = 16 << 20;
 /// Maximum number of lines per chunk sent to the publisher.
-const CHUNK_LINES: usize = 256;
+const CHUNK_LINES: usize = 1_024;
 /// The input reader thread passes its buffered lines to the publisher once they reach this many bytes.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Number of chunks buffered between the reader thread and the publisher.

@@ -2,6 +2,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod connection;
+pub(crate) mod digest;
 pub(crate) mod input;
 pub(crate) mod publisher;
 pub(crate) mod reconnecting;

@@ -17,9 +17,9 @@ use crate::error::ClientError;
 
 /// Error from a [`Publisher`].
 ///
-/// `InvalidRow` and `Rejected` concern one call, none of whose rows is stored. The others stop the publisher, and all
-/// unacknowledged and later calls return the same error. Unacknowledged rows may have been stored; with a publisher id,
-/// the next publisher's [`Publisher::initial_sequence`] shows how many.
+/// `InvalidRow`, `Rejected` and `Overtaken` concern one call, none of whose rows is stored. The others stop the
+/// publisher, and all unacknowledged and later calls return the same error. Unacknowledged rows may have been stored;
+/// with a publisher id, the next publisher's [`Publisher::initial_sequence`] shows how many.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {
@@ -32,6 +32,10 @@ pub enum PublishError {
     /// The broker's storage failed until the retry timeout elapsed. The rows are valid and can be sent again.
     #[error("the broker failed to commit rows: {0}")]
     CommitFailed(String),
+    /// The broker failed to commit the rows, and then stored those of a later call. They were not sent again, because
+    /// that would change the order. This does not happen with a publisher id, or with one call in flight.
+    #[error("the broker failed to commit the rows, and has stored later ones: {0}")]
+    Overtaken(String),
     /// The numbering set by [`PublisherBuilder::first_sequence`] would leave a gap.
     #[error("the broker expects sequence number {expected}, not {got}")]
     SequenceGap {
@@ -75,6 +79,7 @@ impl PublisherBuilder {
             publisher: None,
             stream_id: None,
             continued: true,
+            skip_unverified: false,
             window_frames: 64,
             connect_retry_timeout: client.connect_retry_timeout,
             reconnect_timeout: Some(Duration::from_secs(60)),
@@ -129,8 +134,8 @@ impl PublisherBuilder {
 /// Publishes rows to one stream, in call order. Tasks can share it by reference or in an [`Arc`].
 ///
 /// After a lost connection it reconnects and resends the unacknowledged rows. Without
-/// [`PublisherBuilder::exactly_once`], they may then be stored twice, and rows retried after a failed commit may follow
-/// later ones. If the publisher is dropped, submitted rows are still sent while the runtime runs.
+/// [`PublisherBuilder::exactly_once`], they may then be stored twice.
+/// If the publisher is dropped, submitted rows are still sent while the runtime runs.
 ///
 /// An offset is `None` on a live-only stream, and for a duplicate whose offset the broker no longer knows.
 ///

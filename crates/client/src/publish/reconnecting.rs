@@ -6,22 +6,19 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use streamcast_proto::{
-    DecodedCloseReason, DiagnosticDisplayExt as _, GreetingFrame, PublisherProcessIdentity, ReceivedCloseFrame,
+    DIGEST_RUN_ID, DecodedCloseReason, DiagnosticDisplayExt as _, GreetingFrame, PublisherProcessIdentity,
+    ReceivedCloseFrame,
 };
 use tokio::time::{Instant, sleep_until};
 
 use super::batch::{PublishInputBatcher, PublishInputEvent};
 use super::connection::PublisherConnection;
+use super::digest::InputDigest;
 use super::window::{InputLine, PublishReplyOutcome, PublishSlidingWindow, RejectedLine};
 use crate::address::StreamAddress;
 use crate::backoff::RetryBackoff;
 use crate::connection::ConnectionOptions;
 use crate::error::{ClientError, PublisherMarkMismatch};
-
-/// Fixed id sent in the `streamcast-run` header by every process that publishes its input from the first row. Such
-/// processes give the same rows the same sequence numbers, so one may resume another's work. A process that appends new
-/// rows uses a random id instead.
-const FROM_START_RUN_ID: u64 = u64::MAX;
 
 /// Destination and retry settings for publishing an input.
 #[derive(Debug, Clone)]
@@ -35,7 +32,9 @@ pub struct PublishOptions {
     /// If true, the whole input is new and is numbered after the publisher's last stored sequence number. If false, the
     /// input starts at sequence number 1, and the rows that the broker already has are skipped.
     pub continued: bool,
-    /// Maximum number of unacknowledged frames.
+    /// Whether rows are skipped even if the broker's digest does not show that they are the first rows of this input.
+    pub skip_unverified: bool,
+    /// Maximum number of unacknowledged frames. [`publish_input`] without a publisher id uses 1, to keep the order.
     pub window_frames: usize,
     /// Time limit for retrying the first connection; zero makes a single attempt.
     pub connect_retry_timeout: Duration,
@@ -51,7 +50,7 @@ pub struct PublishOptions {
 pub enum PublishEvent<'e> {
     /// The publisher has connected. Holds the broker's greeting, its first frame.
     Connected(&'e GreetingFrame),
-    /// The publisher skips this many rows at the start of the input, because the broker has already stored them.
+    /// The publisher has skipped this many rows at the start of the input, because the broker has already stored them.
     AlreadyStored(u64),
     /// The broker has acknowledged published rows.
     Stored {
@@ -107,12 +106,28 @@ pub enum PublishInputError {
         /// Number of the invalid line in the input.
         line: u64,
     },
+    /// Error: the rows stored under the publisher id are not the first rows of this input, or the broker has no digest
+    /// of them. Nothing was published.
+    #[error(
+        "this input is not known to begin with the {rows} rows that this publisher id has stored; nothing was sent"
+    )]
+    #[diagnostic(
+        code(publish_other_input),
+        help(
+            "For a new input, use a new publisher id or --continue. For the same input, pass the same --refused file \
+             as before. If you are sure that it begins with those rows, pass --skip-unverified."
+        )
+    )]
+    OtherInput {
+        /// Number of rows that the broker has.
+        rows: u64,
+    },
 }
 
-/// Returns a random run id that is neither 0, which means "no run", nor [`FROM_START_RUN_ID`].
+/// Returns a random run id that is above 0, which means "no run", and below [`DIGEST_RUN_ID`].
 fn random_run_id() -> u64 {
     let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
-    (high ^ low).clamp(1, FROM_START_RUN_ID - 1)
+    (high ^ low).clamp(1, DIGEST_RUN_ID - 1)
 }
 
 /// The next item of a [`PublishSource`].
@@ -134,8 +149,12 @@ pub(super) trait PublishSource {
     /// Completes when the source has ended with nothing left to publish. Cancel-safe.
     async fn exhausted(&mut self);
 
-    /// Sets the first sequence number of `window`, given the last one that the broker had on the first connection.
-    fn begin(&mut self, window: &mut PublishSlidingWindow, last_seq: u64);
+    /// Sets the first sequence number of `window`, given the last one that the broker had on the first connection, and
+    /// its digest.
+    fn begin(&mut self, window: &mut PublishSlidingWindow, last_seq: u64, digest: Option<InputDigest>);
+
+    /// Learns that the batch that starts at `line` failed to commit, and is not resent because a later one was stored.
+    fn overtaken(&mut self, _line: u64, _detail: String) {}
 
     /// Receives the offsets of the batch that starts at `line`.
     fn acknowledged(&mut self, _line: u64, _offsets: Vec<Option<u64>>) {}
@@ -147,7 +166,7 @@ pub(super) trait PublishSource {
 /// JSON Lines input with its progress callback.
 struct LineSource<'b, F> {
     batches: &'b mut PublishInputBatcher,
-    continued: bool,
+    options: &'b PublishOptions,
     report: F,
 }
 
@@ -162,11 +181,12 @@ impl<F: FnMut(PublishEvent<'_>) -> ControlFlow<()>> PublishSource for LineSource
         self.batches.exhausted().await;
     }
 
-    fn begin(&mut self, window: &mut PublishSlidingWindow, last_seq: u64) {
+    fn begin(&mut self, window: &mut PublishSlidingWindow, last_seq: u64, digest: Option<InputDigest>) {
         window.begin(last_seq);
-        if last_seq > 0 && !self.continued {
-            self.batches.skip(last_seq);
-            let _ = self.report(PublishEvent::AlreadyStored(last_seq));
+        if !self.options.continued {
+            window.begin_digest(InputDigest::default());
+            // A broker without digests reports none. That counts as the digest of no rows, which matches no input.
+            self.batches.skip(last_seq, (!self.options.skip_unverified).then(|| digest.unwrap_or_default()));
         }
     }
 
@@ -198,7 +218,7 @@ pub(super) struct ReconnectingPublisher<'f, S> {
     stopped: Option<PublishInputError>,
 }
 
-/// Publishes all of `batches`, reconnecting as needed, and passes progress events to `report`.
+/// Publishes all of `batches` in order, reconnecting as needed, and passes progress events to `report`.
 ///
 /// Returns `None` if `interrupted` completes first. After the last acknowledgement, `interrupted` only cuts the close
 /// handshake short.
@@ -215,7 +235,10 @@ pub async fn publish_input<F>(
 where
     F: FnMut(PublishEvent<'_>) -> ControlFlow<()>,
 {
-    let mut source = LineSource { batches, continued: options.continued, report };
+    // Without sequence numbers, the broker would store the frames that follow a rejected one before its valid rows.
+    let window_frames = if options.publisher.is_some() { options.window_frames } else { 1 };
+    let options = &PublishOptions { window_frames, ..options.clone() };
+    let mut source = LineSource { batches, options, report };
     let mut run = ReconnectingPublisher::new(options, &mut source);
     let mut interrupted = pin!(interrupted);
     let ended = tokio::select! {
@@ -242,7 +265,7 @@ impl<'f, S: PublishSource> ReconnectingPublisher<'f, S> {
             window: PublishSlidingWindow::new(options.publisher.is_some(), options.window_frames),
             backoff: RetryBackoff::new(Some(options.connect_retry_timeout)),
             has_connected: false,
-            run_id: if options.continued { random_run_id() } else { FROM_START_RUN_ID },
+            run_id: if options.continued { random_run_id() } else { DIGEST_RUN_ID },
             stream_id: options.stream_id.clone(),
             idle_since: None,
             ended: false,
@@ -282,8 +305,10 @@ impl<'f, S: PublishSource> ReconnectingPublisher<'f, S> {
             );
         }
         let _ = self.source.report(PublishEvent::Connected(publisher.greeting()));
+        let digest = publisher.digest();
+        self.window.send_digests(digest.is_some());
         match (publisher.mark(), self.has_connected) {
-            (Some(mark), false) => self.source.begin(&mut self.window, mark.last_seq),
+            (Some(mark), false) => self.source.begin(&mut self.window, mark.last_seq, digest),
             // A stored sequence number in the middle of one of our batches means that another process uses this
             // publisher id. Check on the client, because not every broker detects such a conflict.
             (Some(mark), true)
@@ -298,6 +323,9 @@ impl<'f, S: PublishSource> ReconnectingPublisher<'f, S> {
             }
             (Some(mark), true) => match self.window.resume(mark.last_seq)? {
                 0 => {}
+                _ if digest.is_some() && digest != self.window.acked_digest() => {
+                    return Err(PublisherMarkMismatch::OtherRows { last_seq: mark.last_seq }.into());
+                }
                 // The broker stored some rows whose acknowledgements were lost with the previous connection. Report
                 // them as stored now.
                 rows => {
@@ -356,6 +384,11 @@ impl<'f, S: PublishSource> ReconnectingPublisher<'f, S> {
             }
             PublishInputEvent::Rejected(rejected) => self.report_rejected(&[rejected]),
             PublishInputEvent::Unlisted(line) => self.stop(PublishInputError::Unlisted { line }),
+            PublishInputEvent::Skipped { rows, digest } => {
+                self.window.begin_digest(digest);
+                let _ = self.source.report(PublishEvent::AlreadyStored(rows));
+            }
+            PublishInputEvent::OtherInput(rows) => self.stop(PublishInputError::OtherInput { rows }),
             PublishInputEvent::End => self.ended = true,
             PublishInputEvent::Failed(error) => self.stop(PublishInputError::Input(error)),
         }
@@ -376,6 +409,9 @@ impl<'f, S: PublishSource> ReconnectingPublisher<'f, S> {
         match outcome {
             PublishReplyOutcome::Stored { line, offsets, dup } => {
                 let rows = offsets.len() as u64;
+                for (line, detail) in self.window.take_overtaken() {
+                    self.source.overtaken(line, detail);
+                }
                 self.source.acknowledged(line, offsets);
                 self.backoff.reset();
                 let _ = self.source.report(PublishEvent::Stored { rows, dup });

@@ -8,6 +8,7 @@ use streamcast_proto::GreetingFrame;
 use tokio::sync::{mpsc, oneshot};
 
 use super::batch::PublishInputEvent;
+use super::digest::InputDigest;
 use super::publisher::PublishError;
 use super::reconnecting::{PublishEvent, PublishOptions, PublishSource, ReconnectingPublisher, SourceItem};
 use super::window::{InputLine, PublishSlidingWindow, RejectedLine};
@@ -112,10 +113,16 @@ impl PublishSource for SubmissionSource {
         }
     }
 
-    fn begin(&mut self, window: &mut PublishSlidingWindow, last_seq: u64) {
+    fn begin(&mut self, window: &mut PublishSlidingWindow, last_seq: u64, _: Option<InputDigest>) {
         match self.first_sequence {
             Some(first) => window.begin_at(first, last_seq),
             None => window.begin(last_seq),
+        }
+    }
+
+    fn overtaken(&mut self, line: u64, detail: String) {
+        if let Some((_, reply)) = self.pending.remove(&line) {
+            let _ = reply.send(Err(PublishError::Overtaken(detail)));
         }
     }
 

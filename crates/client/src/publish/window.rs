@@ -3,12 +3,16 @@
 //! A state machine without I/O: [`PublishSlidingWindow::next_frame`] yields frames and [`PublishSlidingWindow::handle_reply`]
 //! consumes replies. With exactly-once, all frames in flight after a rejected one get `gap` replies and are resent with
 //! new sequence numbers (docs/reference/protocol.md#marks).
+//!
+//! Without exactly-once, the broker stores the frames that follow a failed one. A failed batch is therefore resent only
+//! if no later one was stored, and batches that may be split need a window of one frame.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
 
 use streamcast_proto::PublishReply;
 
+use super::digest::InputDigest;
 use crate::error::{ClientError, PublisherMarkMismatch};
 
 /// One line of JSON Lines input.
@@ -47,6 +51,20 @@ impl QueuedBatch {
     fn first_line(&self) -> u64 {
         self.lines.first().map_or(0, |line| line.number)
     }
+
+    /// Splits a rejected batch of several lines, to find the invalid rows in few round trips. The row that `detail`
+    /// names is isolated, and the unchecked rows are halved, which bounds how often each is resent.
+    fn split_rejected(mut lines: Vec<InputLine>, detail: &str) -> Vec<Self> {
+        let named = detail.strip_prefix("row ").and_then(|rest| rest.split_once(':')?.0.parse::<usize>().ok());
+        let mut pieces = Vec::new();
+        if let Some(index) = named.filter(|index| *index < lines.len()) {
+            pieces.push(lines.drain(..index).collect());
+            pieces.push(vec![lines.remove(0)]);
+        }
+        let second_half = lines.split_off(lines.len() / 2);
+        pieces.extend([lines, second_half]);
+        pieces.into_iter().filter(|piece| !piece.is_empty()).map(Self::from).collect()
+    }
 }
 
 /// Effect of one broker reply on the publish window.
@@ -80,6 +98,9 @@ pub(crate) struct PublishSlidingWindow {
     exactly_once: bool,
     /// Maximum number of unacknowledged frames.
     max_frames: usize,
+    /// Current limit on unacknowledged frames. It drops to 1 when a batch is split, and grows by one with each stored
+    /// batch, because every further rejection wastes the frames in flight.
+    allowed_frames: usize,
     /// Batches of rows that the broker has not acknowledged, oldest first. The first `sent` are in flight, and the rest
     /// wait to be sent.
     queue: VecDeque<QueuedBatch>,
@@ -92,9 +113,17 @@ pub(crate) struct PublishSlidingWindow {
     /// Whether the broker's outstanding replies are being discarded. After an exactly-once batch fails, all later
     /// batches in flight fail too and are resent.
     draining: bool,
-    /// Number of replies still due for batches that were already in flight when the broker reported a failed commit.
-    /// Their failures count as the same failure, so that the retry backoff grows only once.
-    replies_before_failure: usize,
+    /// Without exactly-once, the batches whose commit failed, oldest first, with the broker's reason. They are resent
+    /// once all later batches in flight have failed too.
+    failed: Vec<(QueuedBatch, String)>,
+    /// First line and reason of the failed batches that are given up, because a later one was stored.
+    overtaken: Vec<(u64, String)>,
+    /// Digest of the rows up to `acked_seq`; `None` unless the input is numbered from its first row.
+    acked_digest: Option<InputDigest>,
+    /// Digest of the input up to the end of each batch in flight, if there is an `acked_digest`.
+    sent_digests: VecDeque<InputDigest>,
+    /// Whether the broker stores the digests of frames.
+    sends_digests: bool,
     /// Sequence number of the last acknowledged row.
     acked_seq: u64,
     /// Number of rows that were unacknowledged when a connection was lost, and that the broker may or may not have
@@ -111,12 +140,17 @@ impl PublishSlidingWindow {
         Self {
             exactly_once,
             max_frames: max_frames.max(1),
+            allowed_frames: max_frames.max(1),
             queue: VecDeque::new(),
             sent: 0,
             sent_rows: 0,
             awaited_replies: 0,
             draining: false,
-            replies_before_failure: 0,
+            failed: Vec::new(),
+            overtaken: Vec::new(),
+            acked_digest: None,
+            sent_digests: VecDeque::new(),
+            sends_digests: false,
             acked_seq: 0,
             in_doubt_rows: 0,
             max_frame_bytes: usize::MAX,
@@ -139,6 +173,28 @@ impl PublishSlidingWindow {
         self.in_doubt_rows = last_seq - self.acked_seq;
     }
 
+    /// Sets the digest of the rows that precede the first batch, and keeps it up to date from now on.
+    pub(crate) fn begin_digest(&mut self, digest: InputDigest) {
+        self.acked_digest = Some(digest);
+    }
+
+    /// Returns the digest of the rows known to be stored, if one is kept.
+    #[must_use]
+    pub(crate) fn acked_digest(&self) -> Option<InputDigest> {
+        self.acked_digest
+    }
+
+    /// Sets whether frames carry their digest, which depends on the connection.
+    pub(crate) fn send_digests(&mut self, sends_digests: bool) {
+        self.sends_digests = sends_digests;
+    }
+
+    /// Returns the first line and the reason of each batch whose commit failed while a later batch was stored. Such
+    /// batches are not resent, because they would be stored out of order.
+    pub(crate) fn take_overtaken(&mut self) -> Vec<(u64, String)> {
+        std::mem::take(&mut self.overtaken)
+    }
+
     /// Returns the sequence number of the last row known to be stored.
     #[must_use]
     pub(crate) fn last_acked_seq(&self) -> u64 {
@@ -148,13 +204,13 @@ impl PublishSlidingWindow {
     /// Returns whether the window can take another batch.
     #[must_use]
     pub(crate) fn has_capacity(&self) -> bool {
-        self.queue.len() < self.max_frames
+        self.queue.len() + self.failed.len() < self.max_frames
     }
 
     /// Returns whether no batch is queued and no reply is outstanding.
     #[must_use]
     pub(crate) fn is_drained(&self) -> bool {
-        self.queue.is_empty() && self.awaited_replies == 0
+        self.queue.is_empty() && self.failed.is_empty() && self.awaited_replies == 0
     }
 
     /// Queues a batch of rows for sending, split if needed to fit the broker's frame size limit. Returns as rejected
@@ -186,11 +242,24 @@ impl PublishSlidingWindow {
 
     /// Returns the next frame to send, or `None` if the window is full or has nothing to send.
     pub(crate) fn next_frame(&mut self) -> Option<String> {
-        if self.draining || self.awaited_replies >= self.max_frames {
+        if self.draining || self.awaited_replies >= self.allowed_frames {
             return None;
         }
+        if !self.failed.is_empty() {
+            if self.awaited_replies > 0 {
+                return None;
+            }
+            self.requeue_failed();
+        }
         let batch = self.queue.get(self.sent)?;
-        let frame = encode_frame(&batch.lines, self.sequence_after(self.sent_rows));
+        let mut frame = encode_frame(&batch.lines, self.sequence_after(self.sent_rows));
+        if let Some(before) = self.sent_digests.back().copied().or(self.acked_digest) {
+            let digest = before.followed_by(&batch.lines);
+            self.sent_digests.push_back(digest);
+            if self.sends_digests {
+                frame = digest.wrap(&frame);
+            }
+        }
         self.sent += 1;
         self.sent_rows += batch.rows as u64;
         self.awaited_replies += 1;
@@ -209,8 +278,6 @@ impl PublishSlidingWindow {
         if self.draining {
             return Ok(self.drain(&reply));
         }
-        let is_repeat_failure = self.replies_before_failure > 0;
-        self.replies_before_failure = self.replies_before_failure.saturating_sub(1);
         let rows = self.queue.front().map_or(0, |batch| batch.rows);
         match reply {
             PublishReply::Ok { offsets, dup } => {
@@ -220,6 +287,9 @@ impl PublishSlidingWindow {
                 }
                 let line = self.drop_front().first_line();
                 self.acked_seq += rows as u64;
+                self.acked_digest = self.sent_digests.pop_front();
+                self.allowed_frames = self.max_frames.min(self.allowed_frames + 1);
+                self.overtaken.extend(self.failed.drain(..).map(|(batch, detail)| (batch.first_line(), detail)));
                 self.in_doubt_rows = self.in_doubt_rows.saturating_sub(rows as u64);
                 Ok(PublishReplyOutcome::Stored { line, offsets, dup })
             }
@@ -228,7 +298,8 @@ impl PublishSlidingWindow {
                 let outcome = match <[InputLine; 1]>::try_from(batch.lines) {
                     Ok([line]) => PublishReplyOutcome::Rejected(RejectedLine { line, detail }),
                     Err(batch) => {
-                        self.requeue(batch.into_iter().map(|line| vec![line].into()).collect());
+                        self.requeue(QueuedBatch::split_rejected(batch, &detail));
+                        self.allowed_frames = 1;
                         PublishReplyOutcome::Requeued
                     }
                 };
@@ -237,13 +308,15 @@ impl PublishSlidingWindow {
             }
             PublishReply::CommitFailed(detail) => {
                 let batch = self.drop_front();
-                self.requeue(vec![batch]);
-                self.start_draining();
-                if is_repeat_failure {
-                    return Ok(PublishReplyOutcome::Requeued);
+                if self.exactly_once {
+                    self.requeue(vec![batch]);
+                    self.start_draining();
+                    return Ok(PublishReplyOutcome::RetryLater(detail));
                 }
-                self.replies_before_failure = if self.draining { 0 } else { self.awaited_replies };
-                Ok(PublishReplyOutcome::RetryLater(detail))
+                // Batches that were in flight together count as one failure, so that the backoff grows only once.
+                let is_repeat = !self.failed.is_empty();
+                self.failed.push((batch, detail.clone()));
+                Ok(if is_repeat { PublishReplyOutcome::Requeued } else { PublishReplyOutcome::RetryLater(detail) })
             }
             PublishReply::Gap { expected, got } => {
                 Ok(PublishReplyOutcome::Reconnect(format!("the broker expected sequence number {expected}, got {got}")))
@@ -261,8 +334,9 @@ impl PublishSlidingWindow {
         self.sent = 0;
         self.sent_rows = 0;
         self.awaited_replies = 0;
+        self.sent_digests.clear();
         self.draining = false;
-        self.replies_before_failure = 0;
+        self.requeue_failed();
         in_doubt
     }
 
@@ -303,6 +377,7 @@ impl PublishSlidingWindow {
             && let Some(front) = self.queue.front_mut()
         {
             let taken = front.lines.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
+            self.acked_digest = self.acked_digest.map(|digest| digest.followed_by(&front.lines[..taken]));
             front.lines.drain(..taken);
             front.rows -= taken;
             remaining -= taken as u64;
@@ -326,7 +401,9 @@ impl PublishSlidingWindow {
         let unknown = largest.saturating_sub(1);
         // The broker closed the connection because a frame was too big. If the limit that it reported would admit every
         // queued frame, use one byte less than the largest frame instead, so that the resend is smaller.
-        let limit = limit.and_then(|limit| usize::try_from(limit).ok()).filter(|limit| *limit < largest);
+        let digest_bytes = if self.sends_digests { InputDigest::FRAME_BYTES } else { 0 };
+        let limit = limit.and_then(|limit| usize::try_from(limit).ok()).map(|limit| limit.saturating_sub(digest_bytes));
+        let limit = limit.filter(|limit| *limit < largest);
         self.max_frame_bytes = self.max_frame_bytes.min(limit.unwrap_or(unknown));
         let mut rejected = Vec::new();
         let mut pieces = Vec::new();
@@ -356,19 +433,16 @@ impl PublishSlidingWindow {
         batch
     }
 
-    /// Puts failed batches back in the send queue. Exactly-once batches go to the front, to keep sequence numbers
-    /// contiguous. Other batches go behind those in flight, in input order.
+    /// Puts batches back at the front of the send queue. No later frame may be in flight, unless the broker refuses it.
     fn requeue(&mut self, batches: Vec<QueuedBatch>) {
-        let first_line = batches.first().map_or(0, QueuedBatch::first_line);
-        let is_earlier = |batch: &&QueuedBatch| batch.first_line() < first_line;
-        let at = if self.exactly_once {
-            0
-        } else {
-            self.sent + self.queue.range(self.sent..).take_while(is_earlier).count()
-        };
-        for (index, batch) in batches.into_iter().enumerate() {
-            self.queue.insert(at + index, batch);
+        for batch in batches.into_iter().rev() {
+            self.queue.push_front(batch);
         }
+    }
+
+    fn requeue_failed(&mut self) {
+        let failed = self.failed.drain(..).map(|(batch, _)| batch).collect();
+        self.requeue(failed);
     }
 
     /// Prepares to resend all queued batches after an exactly-once batch has failed. The broker refuses the later
@@ -377,6 +451,7 @@ impl PublishSlidingWindow {
         if self.exactly_once {
             self.sent = 0;
             self.sent_rows = 0;
+            self.sent_digests.clear();
             self.draining = self.awaited_replies > 0;
         }
     }

@@ -142,16 +142,13 @@ impl DeadLetterFile {
         self.file.as_ref().filter(|_| self.publisher.is_none() && self.added > 0).map_or(Ok(()), File::sync_data)
     }
 
-    /// Returns a warning that publishing the same input again needs this dead-letter file. Rejected rows use no
-    /// sequence number, so a rerun that does not skip them would store rows twice.
-    pub(super) fn rerun_warning(&self) -> Option<String> {
+    /// Returns a note that publishing the same input again needs this dead-letter file. Rejected rows use no
+    /// sequence number, so a rerun that does not skip them is refused as another input.
+    pub(super) fn rerun_note(&self) -> Option<String> {
         let is_numbered = self.publisher.is_some() && !self.continued;
         (is_numbered && self.added > 0).then(|| {
             let path = self.path.display();
-            format!(
-                "warning: rejected rows were added to {path}; rerun this input only with --refused {path}, or rows \
-                 will be stored twice"
-            )
+            format!("note: rejected rows were added to {path}; rerun this input only with --refused {path}")
         })
     }
 }
@@ -164,9 +161,7 @@ pub(super) fn is_device(path: &Path) -> bool {
 /// Whether a dead-letter record refers to the input of this `publish` run: it has the same stream and publisher id, and
 /// was not written with `--continue`.
 fn belongs_to_input(record: &Value, stream: &str, publisher: &str) -> bool {
-    // Dead-letter records from older versions have no `stream` or `publisher` key, and match any stream and publisher.
-    let has = |key: &str, ours: &str| record.get(key).is_none_or(|value| value == ours);
-    has("stream", stream) && has("publisher", publisher) && record.get("continued").is_none()
+    record["stream"] == stream && record["publisher"] == publisher && record.get("continued").is_none()
 }
 
 /// Runs `work` while holding the dead-letter file's I/O lock. Without the lock, another `publish` process could see a
@@ -256,7 +251,7 @@ mod tests {
         {
             let mut dead_letters = DeadLetterFile::open(Some(&path), "s", publisher, continued).expect("opened");
             dead_letters.add(&rejected(line, "x")).expect("added");
-            assert_eq!(dead_letters.rerun_warning().is_some(), publisher.is_some() && !continued);
+            assert_eq!(dead_letters.rerun_note().is_some(), publisher.is_some() && !continued);
         }
         let ours = |line| (line, vec!["x".to_owned()]);
         assert_eq!(before(&path, "p", false), [ours(2)]);
@@ -265,9 +260,6 @@ mod tests {
         assert!(
             DeadLetterFile::open(Some(&path), "other", Some("p"), false).expect("opened").rejected_earlier.is_empty()
         );
-        // Records of older versions have no publisher and match every publisher.
-        std::fs::write(&path, "{\"line\":7,\"detail\":\"bad\",\"row\":\"x\"}\n").expect("written");
-        assert_eq!(before(&path, "p", false), [ours(7)]);
     }
 
     #[test]

@@ -44,9 +44,10 @@ fn rejected_batch_is_split_to_isolate_the_row() {
     assert_eq!(window.next_frame(), None, "a gap reply is outstanding");
     assert_eq!(window.handle_reply(gap()).ok(), Some(PublishReplyOutcome::Requeued));
     assert_eq!(window.next_frame().as_deref(), Some("[6,{\"n\":1}]"));
+    assert_eq!(window.next_frame(), None, "the window reopens with each stored batch");
+    assert!(matches!(window.handle_reply(ok(1)), Ok(PublishReplyOutcome::Stored { dup: 0, .. })));
     assert_eq!(window.next_frame().as_deref(), Some("[7,{\"n\":2}]"));
     assert_eq!(window.next_frame().as_deref(), Some("[8,{\"n\":3}]"));
-    assert!(matches!(window.handle_reply(ok(1)), Ok(PublishReplyOutcome::Stored { dup: 0, .. })));
     let rejected = RejectedLine { line: lines(2..=2).remove(0), detail: "worse".into() };
     assert_eq!(
         window.handle_reply(PublishReply::Rejected("worse".into())).ok(),
@@ -88,40 +89,37 @@ fn window_limits_unacknowledged_frames() {
 }
 
 #[test]
-fn plain_frames_continue_after_a_rejection() {
-    let mut window = PublishSlidingWindow::new(false, 2);
-    window.push(lines(1..=2));
-    window.push(lines(3..=4));
-    assert_eq!(window.next_frame().as_deref(), Some("[{\"n\":1},{\"n\":2}]"));
-    assert_eq!(window.next_frame().as_deref(), Some("[{\"n\":3},{\"n\":4}]"));
-    assert_eq!(window.next_frame(), None);
-    assert_eq!(window.handle_reply(PublishReply::Rejected("bad".into())).ok(), Some(PublishReplyOutcome::Requeued));
-    assert_eq!(window.next_frame().as_deref(), Some("{\"n\":1}"));
-    assert!(matches!(window.handle_reply(ok(2)), Ok(PublishReplyOutcome::Stored { dup: 0, .. })));
-    assert_eq!(window.next_frame().as_deref(), Some("{\"n\":2}"));
+fn rejected_batch_is_split_at_the_row_that_the_broker_names() {
+    let pieces = |detail| {
+        let pieces = QueuedBatch::split_rejected(lines(1..=8), detail);
+        pieces.iter().map(|piece| piece.rows).collect::<Vec<_>>()
+    };
+    assert_eq!(pieces("row 3: bad"), [3, 1, 2, 2]);
+    assert_eq!(pieces("row 7: bad"), [7, 1]);
+    assert_eq!(pieces("row 8: bad"), [4, 4]);
+    assert_eq!(pieces("bad"), [4, 4]);
 }
 
 #[test]
-fn commit_failures_in_flight_count_once() {
+fn failed_plain_batches_are_resent_in_order_unless_a_later_one_was_stored() {
     let failed = || PublishReply::CommitFailed("full".into());
     let wait = || Some(PublishReplyOutcome::RetryLater("full".into()));
     let mut window = PublishSlidingWindow::new(false, 3);
     for batch in 1..=3 {
         window.push(lines(batch..=batch));
     }
-    while window.next_frame().is_some() {}
+    let frames: Vec<_> = std::iter::from_fn(|| window.next_frame()).collect();
     assert_eq!(window.handle_reply(failed()).ok(), wait());
     assert_eq!(window.handle_reply(failed()).ok(), Some(PublishReplyOutcome::Requeued));
-    // A frame sent after the first failure belongs to a new attempt.
-    assert!(window.next_frame().is_some());
+    assert_eq!(window.next_frame(), None, "the third batch may still be stored");
     assert_eq!(window.handle_reply(failed()).ok(), Some(PublishReplyOutcome::Requeued));
+    assert_eq!(std::iter::from_fn(|| window.next_frame()).collect::<Vec<_>>(), frames);
     assert_eq!(window.handle_reply(failed()).ok(), wait());
-    // A new connection has no outstanding replies.
-    while window.next_frame().is_some() {}
+    assert!(matches!(window.handle_reply(ok(1)), Ok(PublishReplyOutcome::Stored { line: 2, .. })));
+    assert_eq!(window.take_overtaken(), [(1, "full".to_owned())]);
     assert_eq!(window.handle_reply(failed()).ok(), wait());
     window.disconnected();
-    while window.next_frame().is_some() {}
-    assert_eq!(window.handle_reply(failed()).ok(), wait());
+    assert_eq!(std::iter::from_fn(|| window.next_frame()).collect::<Vec<_>>(), frames[2..]);
 }
 
 #[test]
@@ -244,7 +242,7 @@ struct Simulation {
     replies_in_flight: VecDeque<PublishReply>,
     pushed: u64,
     rejected: Vec<u64>,
-    /// Whether a row may have been stored twice or out of order.
+    /// Whether a row may have been stored twice.
     may_duplicate: bool,
 }
 
@@ -260,7 +258,6 @@ impl Simulation {
             SimulationStep::Take => self.frames_in_flight.extend(self.window.next_frame()),
             SimulationStep::Process { fail } => {
                 if let Some(frame) = self.frames_in_flight.pop_front() {
-                    self.may_duplicate |= fail;
                     let reply = self.model.handle_frame(&frame, fail);
                     self.replies_in_flight.push_back(reply);
                 }
@@ -289,7 +286,10 @@ impl Simulation {
 
 fn run(exactly_once: bool, bad: Vec<u64>, steps: &[SimulationStep]) -> Simulation {
     let model = BrokerModel { bad, exactly_once, last_seq: 0, stored: Vec::new() };
-    let window = PublishSlidingWindow::new(exactly_once, 4);
+    let mut window = PublishSlidingWindow::new(exactly_once, if exactly_once { 4 } else { 1 });
+    if exactly_once {
+        window.begin_digest(InputDigest::default());
+    }
     let mut run = Simulation {
         window,
         model,
@@ -320,20 +320,21 @@ proptest! {
         let run = run(true, bad.clone(), &steps);
         let expected: Vec<u64> = (1..=run.pushed).filter(|n| !bad.contains(n)).collect();
         prop_assert_eq!(&run.model.stored, &expected);
+        prop_assert_eq!(run.window.acked_digest(), Some(InputDigest::default().followed_by(&lines(expected))));
         let rejected: Vec<u64> = (1..=run.pushed).filter(|n| bad.contains(n)).collect();
         prop_assert_eq!(&run.rejected, &rejected);
     }
 
     #[test]
-    fn plain_rows_are_all_stored(bad in proptest::collection::vec(1..60u64, 0..6), steps in steps()) {
+    fn plain_rows_are_all_stored_in_order(bad in proptest::collection::vec(1..60u64, 0..6), steps in steps()) {
         let run = run(false, bad.clone(), &steps);
         let expected: Vec<u64> = (1..=run.pushed).filter(|n| !bad.contains(n)).collect();
         let mut stored = run.model.stored.clone();
-        stored.sort_unstable();
         if !run.may_duplicate {
             prop_assert_eq!(&stored, &expected);
         }
-        stored.dedup();
+        let mut seen = std::collections::HashSet::new();
+        stored.retain(|n| seen.insert(*n));
         prop_assert_eq!(&stored, &expected);
     }
 }
