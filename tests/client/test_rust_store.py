@@ -78,4 +78,6 @@ def test_reference_server(scenario, store, tmp_path):
 
 @pytest.mark.parametrize("store", ["sqlite"], indirect=True)
 def test_ddl_is_that_of_the_python_client(store):
-    assert json.loads(without_server("ddl").stdout) == {name: streamcast.store_ddl(name) for name in ("sqlite", "postgres")}
+    ddl = json.loads(without_server("ddl").stdout)
+    shared = {name: [each for each in statements if "streamcast_outbox_rejected" not in each] for name, statements in ddl.items()}
+    assert shared == {name: streamcast.store_ddl(name) for name in ("sqlite", "postgres")}

@@ -91,7 +91,7 @@ pub use store::{
     database::Database,
     error::{InboxError, OutboxError, StoreError, StreamMismatch},
     inbox::{Inbox, InboxBuilder},
-    outbox::{EnqueuedRow, Outbox, OutboxBuilder},
+    outbox::{EnqueuedRow, Outbox, OutboxBuilder, RejectedRow},
     schema::{Dialect, store_ddl},
     transaction::{Store, StoreOptions, Transaction},
 };

@@ -81,7 +81,8 @@ pub enum OutboxError {
     /// The transaction belongs to another store than the outbox.
     #[error("the transaction belongs to another store")]
     WrongStore,
-    /// From [`Outbox::landed`](crate::Outbox::landed): the broker refused the row, which was then dropped.
+    /// From [`Outbox::landed`](crate::Outbox::landed): the broker refused the row, which is now in
+    /// [`Outbox::rejected`](crate::Outbox::rejected).
     #[error("the broker rejected the row: {0}")]
     Rejected(String),
     /// The stream was deleted and created again.

@@ -9,9 +9,9 @@ use streamcast_proto::MAX_PUBLISHER_ID_BYTES;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
-use super::database::{Database, SqlValue, TableKey};
+use super::database::{Database, Record, SqlValue, TableKey};
 use super::error::{OutboxError, StoreError};
-use super::sender::{OutboxSender, OutboxTables, SenderSettings};
+use super::sender::{OF_PUBLISHER, OutboxSender, OutboxTables, SenderSettings};
 use super::task::{BackgroundTask, POLL_INTERVAL};
 use super::transaction::{Store, Transaction};
 use crate::client::Client;
@@ -89,11 +89,25 @@ pub struct EnqueuedRow {
     pub(super) dropped_before: u64,
 }
 
+/// A row that the broker refused, from [`Outbox::rejected`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RejectedRow {
+    /// Identifies the row for [`Outbox::discard_rejected`], and in the log.
+    pub id: String,
+    /// The row as JSON text.
+    pub json: String,
+    /// The broker's explanation, which may quote the row.
+    pub reason: String,
+    /// Time of the refusal, in microseconds since the Unix epoch.
+    pub rejected_at_us: u64,
+}
+
 /// Publishes rows exactly once, if and only if the transaction that enqueued them commits.
 ///
 /// A background task sends the rows in order and deletes them once they are acknowledged. It retries an unreachable
-/// broker forever. A row that the broker refuses is logged as an error and dropped. Dropping the outbox stops the task,
-/// and leaves the pending rows for the next outbox with this stream and publisher id.
+/// broker forever. A row that the broker refuses is kept for [`Outbox::rejected`], and the later rows are sent.
+/// Dropping the outbox stops the task, and leaves the pending rows for the next outbox with this stream and publisher id.
 ///
 /// Transactions that enqueue under one publisher id wait for each other, and only one process can send under it. Give
 /// parallel producers different ids.
@@ -162,12 +176,48 @@ impl<D: Database> Outbox<D> {
         Ok(found.first().map_or(0, |record| record.unsigned(0)))
     }
 
+    /// Returns the oldest `limit` rows that the broker has refused. They stay in the store until
+    /// [`Outbox::discard_rejected`]. Uses its own transaction. Cancel-safe.
+    ///
+    /// # Errors
+    /// [`OutboxError::Store`].
+    pub async fn rejected(&self, limit: u32) -> Result<Vec<RejectedRow>, OutboxError> {
+        let sql = format!(
+            "SELECT streamcast_id, streamcast_row, streamcast_reason, streamcast_rejected_at \
+             FROM streamcast_outbox_rejected WHERE {OF_PUBLISHER} ORDER BY streamcast_rejected_at LIMIT $3"
+        );
+        let tx = self.tables.store.transaction().await?;
+        let found = tx.run(&sql, self.tables.key.with([u64::from(limit).into()])).await?;
+        tx.commit().await?;
+        let row = |record: &Record| RejectedRow {
+            id: record.text(0).to_owned(),
+            json: record.text(1).to_owned(),
+            reason: record.text(2).to_owned(),
+            rejected_at_us: record.unsigned(3),
+        };
+        Ok(found.iter().map(row).collect())
+    }
+
+    /// Deletes a refused row in `tx`, which can also enqueue a corrected one. Returns false if it was already deleted.
+    ///
+    /// # Errors
+    /// [`OutboxError::WrongStore`], or the database's error.
+    pub async fn discard_rejected(&self, tx: &mut Transaction<D>, id: &str) -> Result<bool, OutboxError> {
+        if !tx.belongs_to(&self.tables.store) {
+            return Err(OutboxError::WrongStore);
+        }
+        let sql = format!(
+            "DELETE FROM streamcast_outbox_rejected WHERE {OF_PUBLISHER} AND streamcast_id = $3 RETURNING streamcast_id"
+        );
+        Ok(!tx.run(&sql, self.tables.key.with([id.into()])).await?.is_empty())
+    }
+
     /// Waits until the broker has stored a row of this outbox, and returns its offset. That is `None` if the
     /// acknowledgement was lost with a connection, or 10,000 rows have been sent since. Uses its own transactions.
     /// Cancel-safe.
     ///
     /// # Errors
-    /// [`OutboxError::Rejected`] if the row was dropped, the database's error, or the one that stopped the sender.
+    /// [`OutboxError::Rejected`] if the broker refused the row, the database's error, or the one that stopped the sender.
     pub async fn landed(&self, row: EnqueuedRow) -> Result<Option<u64>, OutboxError> {
         let mut progress = self.tables.progress.subscribe();
         loop {

@@ -1,4 +1,5 @@
 //! The tables of the inbox and outbox. They are those of the Python client, so that either client can continue a store.
+//! Only `streamcast_outbox_rejected` is this client's own.
 
 /// Version of the tables, kept in `streamcast_schema`.
 pub(super) const SCHEMA_VERSION: i64 = 1;
@@ -57,6 +58,16 @@ pub fn store_ddl(dialect: Dialect) -> Vec<String> {
             streamcast_last_received_offset {integer} NOT NULL,
             streamcast_stream_id TEXT NOT NULL,
             PRIMARY KEY (streamcast_stream, streamcast_subscriber_id))"
+        ),
+        format!(
+            "CREATE TABLE IF NOT EXISTS streamcast_outbox_rejected (
+            streamcast_stream TEXT NOT NULL,
+            streamcast_publisher_id TEXT NOT NULL,
+            streamcast_id TEXT NOT NULL,
+            streamcast_row TEXT NOT NULL,
+            streamcast_reason TEXT NOT NULL,
+            streamcast_rejected_at {integer} NOT NULL,
+            PRIMARY KEY (streamcast_stream, streamcast_publisher_id, streamcast_id))"
         ),
         "CREATE TABLE IF NOT EXISTS streamcast_schema (streamcast_version INTEGER NOT NULL)".to_owned(),
     ]

@@ -8,7 +8,7 @@ use futures_util::FutureExt as _;
 use streamcast_proto::{DecodedCloseReason, GreetingFrame, PublishReply};
 use tokio::sync::{Notify, watch};
 
-use super::database::{Database, Record, TableKey};
+use super::database::{Database, Record, SqlValue, TableKey};
 use super::error::{OutboxError, StoreError, StreamMismatch};
 use super::outbox::EnqueuedRow;
 use super::transaction::{Store, Transaction};
@@ -23,7 +23,7 @@ const MAX_OUTCOMES: usize = 10_000;
 /// Size limit of a batch of several rows: half of a broker's default message size limit.
 const MAX_BATCH_BYTES: usize = 512 << 10;
 /// Selects the rows of one publisher.
-const OF_PUBLISHER: &str = "streamcast_stream = $1 AND streamcast_publisher_id = $2";
+pub(super) const OF_PUBLISHER: &str = "streamcast_stream = $1 AND streamcast_publisher_id = $2";
 
 pub(super) struct SenderSettings {
     pub(super) address: StreamAddress,
@@ -144,8 +144,9 @@ impl<D: Database> OutboxTables<D> {
         Ok(last_seq)
     }
 
-    /// Deletes a refused row and renumbers the later ones, so that the sequence has no gap.
-    async fn drop_row(&self, row: &Record, reason: String) -> Result<(), StoreError> {
+    /// Moves a refused row to `streamcast_outbox_rejected` and renumbers the later ones, so that the sequence has no
+    /// gap.
+    async fn set_aside(&self, row: &Record, reason: String) -> Result<(), StoreError> {
         let (key, seq, json) = (&self.key, row.unsigned(0), row.text(1));
         let mut tx = self.store.background_transaction().await?;
         // The counter comes first: its lock waits for a concurrent enqueue, whose rows are then renumbered too.
@@ -161,13 +162,20 @@ impl<D: Database> OutboxTables<D> {
         if tx.run(&sql, key.with([seq.into(), json.into()])).await?.is_empty() {
             return tx.rollback().await;
         }
+        let sql = "INSERT INTO streamcast_outbox_rejected (streamcast_stream, streamcast_publisher_id, streamcast_id, \
+             streamcast_row, streamcast_reason, streamcast_rejected_at) VALUES ($1, $2, $3, $4, $5, $6)";
+        let id = uuid::Uuid::new_v4().to_string();
+        // PostgreSQL cannot store NUL in text, and the reason may quote a member name.
+        let stored_reason = SqlValue::Text(reason.replace('\0', "\\0"));
+        tx.run(sql, key.with([id.as_str().into(), json.into(), stored_reason, SqlValue::now()])).await?;
         // Go through negative numbers, because the primary key is checked after each row, in no defined order.
         let update = "UPDATE streamcast_outbox SET streamcast_seq";
         let sql = format!("{update} = 1 - streamcast_seq WHERE {OF_PUBLISHER} AND streamcast_seq > $3");
         tx.run(&sql, key.with([seq.into()])).await?;
         let sql = format!("{update} = -streamcast_seq WHERE {OF_PUBLISHER} AND streamcast_seq < 0");
         tx.run(&sql, key.with([])).await?;
-        tracing::error!(stream = key.stream, seq, reason, row = json, "dropping an outbox row that the broker refused");
+        // The reason may quote the row, so neither is logged.
+        tracing::error!(stream = key.stream, id, "the broker refused a row; it is kept in streamcast_outbox_rejected");
         let progress = self.progress.clone();
         tx.on_commit(move || progress.send_modify(|progress| progress.record_dropped(seq, reason)));
         tx.commit().await
@@ -268,7 +276,7 @@ impl<D: Database> OutboxSender<D> {
                 {
                     self.suspects = batch.len() + in_flight.iter().map(Vec::len).sum::<usize>();
                     if let (1, [row]) = (self.suspects, &batch[..]) {
-                        self.tables.drop_row(row, closed.to_string()).await?;
+                        self.tables.set_aside(row, closed.to_string()).await?;
                         self.suspects = 0;
                     }
                     return Ok(());
@@ -288,7 +296,7 @@ impl<D: Database> OutboxSender<D> {
                             connection.reply().await?;
                         }
                         if let [row] = &batch[..] {
-                            self.tables.drop_row(row, reason).await?;
+                            self.tables.set_aside(row, reason).await?;
                             self.suspects = self.suspects.saturating_sub(1);
                         } else {
                             self.suspects = batch.len();

@@ -37,6 +37,14 @@ pub(super) async fn outbox_drops_only_the_refused_row(t: &Context<impl TestDatab
             other => return Err(format!("row {id}: {other:?}").into()),
         }
     }
+    let rejected = outbox.rejected(10).await?;
+    assert_eq!(rejected.len(), 4);
+    assert!(rejected.iter().all(|row| row.json.contains(r#""id":"bad""#) && !row.reason.is_empty()), "{rejected:?}");
+    let mut tx = t.store.transaction().await?;
+    assert!(outbox.discard_rejected(&mut tx, &rejected[0].id).await?);
+    assert!(!outbox.discard_rejected(&mut tx, &rejected[0].id).await?);
+    tx.commit().await?;
+    assert_eq!(outbox.rejected(10).await?, rejected[1..]);
     let later = t.enqueue(&outbox, 36..=36).await?[0];
     assert_eq!((later.seq, outbox.landed(later).await?), (32, Some(32)));
     t.expect_output((1..=36).filter(is_valid)).await
