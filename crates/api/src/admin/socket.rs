@@ -94,7 +94,7 @@ impl AdminSocketPath {
     }
 }
 
-/// Serves the admin API and SQL on `listener` until `stopping` carries a value.
+/// Serves the admin API, the batch API and SQL on `listener` until `stopping` carries a value.
 pub(crate) async fn serve_socket(
     listener: tokio::net::UnixListener,
     app: Arc<HttpRequestDispatcher>,

@@ -316,6 +316,18 @@ impl HttpRequestDispatcher {
         self.dispatch(request.map(|body| Body::new(Limited::new(body, max_body_bytes)))).await
     }
 
+    /// Serves a batch API request from an admin socket, whose user `name` may do everything.
+    pub(crate) async fn serve_operator(&self, mut request: Request<Body>, name: &str) -> Response<Body> {
+        let caller = AuthenticatedHttpCaller::operator(name);
+        let audit = audit::AuditRecord::of(&request, &self.settings.authenticator).map(|record| record.begin(&caller));
+        request.extensions_mut().insert(caller.clone());
+        let response = self.confirm_refusal("batches", self.dispatch(request).await).await;
+        if let Some(audit) = audit {
+            audit.finish(&response);
+        }
+        response
+    }
+
     /// Resolves to a 503 for a batch API request shortly before its connection would time out.
     async fn timeout_response(&self, activity: &ConnectionTimeoutTracker) -> Response<Body> {
         let mut limits = self.settings.limits;

@@ -92,6 +92,11 @@ impl AuthenticatedHttpCaller {
         }
     }
 
+    /// Returns the identity of the user `name` on an admin socket, who has every permission.
+    pub(crate) fn operator(name: &str) -> Self {
+        Self { principal: Principal::new(name, GrantSet::all(), None), ..Self::unauthenticated() }
+    }
+
     /// Returns a caller with the given name and grants, without authenticating a request.
     #[cfg(test)]
     pub(crate) fn for_test(name: &str, grants: GrantSet) -> Self {

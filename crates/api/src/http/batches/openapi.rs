@@ -178,6 +178,8 @@ pub(crate) struct EraseRowsRequestDoc {
     idempotency_key: Option<String>,
     #[schema(nullable = false, min_items = 1, max_items = 100_000)]
     entry_ids: Option<Vec<String>>,
+    #[schema(nullable = false, min_items = 1, max_items = 100_000)]
+    offsets: Option<Vec<i64>>,
     #[schema(nullable = false)]
     r#where: Option<Map<String, Value>>,
 }

@@ -65,7 +65,7 @@ impl HttpRequestDispatcher {
             return not_found();
         };
         let route = match self.route_label(&request) {
-            "admin" | "query" => self.choose_route(&request).await,
+            "admin" | "query" | "batches" => self.choose_route(&request).await,
             _ => Route::Local,
         };
         let crosses_nodes = client.hops > 0 || matches!(route, Route::Forward(_));
@@ -80,6 +80,7 @@ impl HttpRequestDispatcher {
         }
         match route {
             Route::Local if request.uri().path() == QUERY_PATH => self.query.respond(request, None).await,
+            Route::Local if self.route_label(&request) == "batches" => self.serve_operator(request, &principal).await,
             Route::Local => admin.respond(request, None, &principal).await,
             _ => self.forward(request, &client, route).await,
         }

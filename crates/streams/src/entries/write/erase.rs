@@ -1,4 +1,4 @@
-//! Erasure of entries, selected by id or by filter.
+//! Erasure of entries, selected by id, offset or filter.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -53,15 +53,16 @@ impl EraseRowsRequest {
                     stream,
                     &parse_span(body, scanner.value().map_err(syntax_error)?)?,
                 )?),
+                "offsets" => RowsToErase::Entries(parse_offsets(stream, body, scanner.value().map_err(syntax_error)?)?),
                 "where" => RowsToErase::Matching(parse_filter(stream, body, scanner.value().map_err(syntax_error)?)?),
                 _ => return Err(BatchApiError::invalid(format!("unknown member {member:?}"))),
             };
             match target.replace(parsed) {
                 None => Ok(()),
-                Some(_) => Err(BatchApiError::invalid("give exactly one of entryIds and where")),
+                Some(_) => Err(BatchApiError::invalid("give exactly one of entryIds, offsets and where")),
             }
         })?;
-        let target = target.ok_or_else(|| BatchApiError::invalid("entryIds or where is missing"))?;
+        let target = target.ok_or_else(|| BatchApiError::invalid("entryIds, offsets or where is missing"))?;
         Ok(Self { key, target })
     }
 }
@@ -110,6 +111,24 @@ fn parse_entry_ids(stream: &BatchApiStreamHandle, ids: &JsonValue) -> Result<Vec
         })
     };
     let mut offsets = ids.iter().enumerate().map(offset).collect::<Result<Vec<_>, _>>()?;
+    offsets.sort_unstable();
+    offsets.dedup();
+    Ok(offsets)
+}
+
+/// Parses the `offsets` member into sorted, deduplicated offsets.
+fn parse_offsets(stream: &BatchApiStreamHandle, body: &[u8], span: JsonSpan) -> Result<Vec<i64>, BatchApiError> {
+    let mut offsets: Vec<i64> = streamcast_proto::json::deserialize(&body[span.start..span.end]).unwrap_or_default();
+    if offsets.is_empty() {
+        return Err(BatchApiError::invalid("offsets must be a non-empty array of integers"));
+    }
+    if offsets.len() > MAX_ERASED_ENTRIES {
+        return Err(too_many_entries());
+    }
+    let end = stream.end();
+    if let Some(offset) = offsets.iter().find(|offset| !(1..end).contains(*offset)) {
+        return Err(BatchApiError::invalid(format!("offset {offset} does not exist; the next offset is {end}")));
+    }
     offsets.sort_unstable();
     offsets.dedup();
     Ok(offsets)
