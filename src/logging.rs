@@ -139,7 +139,7 @@ pub(crate) fn printable(text: &str) -> String {
     for character in text.chars() {
         match character {
             '\n' => line.push_str("\\n"),
-            _ if character.is_control() && character != '\t' => {
+            _ if streamcast_proto::is_unprintable(character) && character != '\t' => {
                 let _ = write!(line, "\\u{:04x}", u32::from(character));
             }
             _ => line.push(character),

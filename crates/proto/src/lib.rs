@@ -60,6 +60,7 @@ mod schema;
 #[cfg(any(test, feature = "proptest"))]
 pub mod strategies;
 mod stream;
+mod text;
 mod unix_peer;
 mod value;
 mod websocket;
@@ -98,6 +99,7 @@ pub use stream::replay::{
 };
 pub use stream::retention::{RetentionPolicy, RetentionUpdate};
 pub use stream::time_bound::{InvalidTimeBound, TimeBound};
+pub use text::is_unprintable;
 pub use unix_peer::{format_peer, unix_peer_ip, unix_peer_uid};
 pub use value::{
     EpochUnit, MAX_DECIMAL_PRECISION, TIMESTAMP_RANGE_MICROS, ValueError, parse_decimal, parse_timestamp,

@@ -14,7 +14,7 @@ use super::error::{InputFileError, abbreviate};
 use super::infer::is_number_or_time;
 use super::input::TextInput;
 use super::ndjson::{MAX_LINE_BYTES, append_line};
-use super::options::IngestOptions;
+use super::options::{IngestOptions, IngestWarnings};
 use super::source::{CHUNK_BYTES, IngestChunkError, SourceBatches};
 
 /// Number of bytes, and below of records, at which a batch ends.
@@ -30,6 +30,10 @@ const MAX_CELLS: usize = 1 << 16;
 const DELIMITERS: [u8; 4] = *b",\t;|";
 
 const BARE_CARRIAGE_RETURN: &str = "has a carriage return outside of quotes";
+
+/// The warning for cells such as `'=1+1`. They are stored unchanged, because the apostrophe may be part of the data.
+const ESCAPED_FORMULA: &str = "has text with an apostrophe before =, +, - or @, which is stored with it; if `query` \
+    wrote this file, export it with --format csv-raw instead";
 
 /// Opens a CSV file as string columns, in which an unquoted empty cell is null. `schema` is that of the target stream,
 /// if there is one.
@@ -79,6 +83,7 @@ pub(super) fn open(
         records,
         schema: Arc::clone(&schema),
         blank_line_is_row,
+        warnings: options.warnings.clone(),
         has_record: options.no_header && !is_empty,
     };
     let batches = Box::new(std::iter::from_fn(move || reader.next_batch().transpose()));
@@ -127,6 +132,7 @@ struct CsvReader {
     blank_line_is_row: bool,
     /// Whether `records` holds a record that is not in a batch yet.
     has_record: bool,
+    warnings: IngestWarnings,
 }
 
 impl CsvReader {
@@ -165,7 +171,12 @@ impl CsvReader {
                     "is not UTF-8",
                 ));
             };
-            for (column, (cell, is_quoted)) in columns.iter_mut().zip(&records.cells) {
+            for ((column, field), (cell, is_quoted)) in columns.iter_mut().zip(fields).zip(&records.cells) {
+                if let [b'\'', rest @ ..] = &records.text[cell.clone()]
+                    && matches!(rest.trim_ascii_start(), [b'=' | b'+' | b'-' | b'@', ..])
+                {
+                    self.warnings.add(field.name(), ESCAPED_FORMULA);
+                }
                 column.append_option(text.get(cell.clone()).filter(|cell| *is_quoted || !cell.is_empty()));
             }
             rows += 1;
