@@ -22,6 +22,7 @@ use super::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use super::options::{ClientTlsArgs, LoggingArgs};
 use super::print::{print_stderr, print_stdout, write_stderr};
 use crate::config::{BrokerConfig, load_schema};
+use crate::logging::printable;
 
 /// Environment variable that supplies the default of `--url`.
 const URL_VARIABLE: &str = "STREAMCAST_URL";
@@ -308,7 +309,7 @@ fn decode<T: DeserializeOwned>(value: Value) -> Result<T, AdminCallError> {
 
 /// Prints each of an operation's warnings to stderr.
 pub(crate) fn print_warnings(warnings: &[String]) {
-    warnings.iter().for_each(|warning| print_stderr(format_args!("warning: {warning}")));
+    warnings.iter().for_each(|warning| print_stderr(format_args!("warning: {}", printable(warning))));
 }
 
 /// The `--yes` option of the destructive commands.

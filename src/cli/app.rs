@@ -8,7 +8,9 @@ use super::commands::{
     accept_loss, backup, cluster, connections, create, delete, demo, doctor, flush, ingest, keys, maintain, migrate,
     publish, publishers, query, relay, restore, retain, retire, schema, serve, show, streams, subscribe, upgrade,
 };
+use super::exit::CliExitCode;
 use super::help::{examples_and_exit_codes, with_grouped_commands};
+use super::print::print_stderr;
 use super::runtime::{exit_on_signals_as_pid_1, exit_on_thread_spawn_panic, silence_caught_decode_panics};
 
 /// A durable fan-out server: rows are fsynced, then sent to every WebSocket subscriber. Without a command, runs
@@ -76,14 +78,12 @@ pub fn command() -> clap::Command {
 pub fn main() -> ExitCode {
     let app = match command().try_get_matches().and_then(|matches| CommandLine::from_arg_matches(&matches)) {
         Ok(app) => app,
-        // clap quotes the invalid argument.
-        Err(error)
-            if error.use_stderr() && streamcast_proto::redact_secrets(&error.to_string()) != error.to_string() =>
-        {
-            super::print::print_stderr(error);
-            return super::exit::CliExitCode::Usage.into();
+        // The message quotes arguments, which may hold a password.
+        Err(error) if error.use_stderr() => {
+            print_stderr(error.render());
+            return CliExitCode::Usage.into();
         }
-        Err(error) => error.exit(),
+        Err(help) => help.exit(),
     };
     crate::broker::ignore_sigxfsz();
     silence_caught_decode_panics();

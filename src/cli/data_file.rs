@@ -8,7 +8,6 @@ use streamcast_table::{IngestFormat, IngestOptions, InputFile, infer_schema};
 use super::admin::check_new_schema;
 use super::exit::CliResult;
 use super::offline::lifecycle_failure;
-use super::print::print_stderr;
 
 /// Options that describe the syntax of a data file.
 #[derive(Debug, clap::Args)]
@@ -52,9 +51,7 @@ pub(crate) fn open_data_file(path: &Path) -> CliResult<InputFile> {
 
 /// Prints the warnings that reading with `options` has produced.
 pub(crate) fn print_warnings(options: &IngestOptions) {
-    for warning in options.warnings.take() {
-        print_stderr(format_args!("warning: {warning}"));
-    }
+    super::admin::print_warnings(&options.warnings.take());
 }
 
 fn parse_delimiter(text: &str) -> Result<u8, &'static str> {

@@ -33,6 +33,17 @@ pub(crate) enum CliError {
     #[diagnostic(code(invalid_option))]
     BinaryToTerminal,
 
+    #[error("cannot tell the format from the name {}", .0.display())]
+    #[diagnostic(
+        code(output_format_unknown),
+        help("Pass --format, or use one of the extensions csv, ndjson, json, arrow, parquet and txt.")
+    )]
+    UnknownOutputExtension(PathBuf),
+
+    #[error("{} names a compressed file, which `query` does not write", .0.display())]
+    #[diagnostic(code(output_compressed), help("Write Parquet, or pipe the output through a compressor."))]
+    CompressedOutput(PathBuf),
+
     #[error("interrupted")]
     #[diagnostic(code(interrupted))]
     Interrupted,

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::AtomicBool;
@@ -39,9 +39,37 @@ pub(crate) fn print_stdout(text: impl Display) -> CliResult {
     }
 }
 
-/// Prints newline-terminated lines to stderr, ignoring write errors.
+/// Prints newline-terminated lines to stderr, without the passwords of URLs, and ignoring write errors.
 pub(crate) fn print_stderr(text: impl Display) {
     write_stderr(escape_lines(streamcast_proto::redact_secrets(&text.to_string())));
+}
+
+/// Returns `out`, which is made to escape control characters if it is a terminal.
+pub(crate) fn escape_if_terminal(out: impl Write + IsTerminal + 'static) -> Box<dyn Write> {
+    if out.is_terminal() { Box::new(EscapingWriter { out, incomplete: Vec::new() }) } else { Box::new(out) }
+}
+
+/// Applies [`printable`] to each line of UTF-8 text that arrives in arbitrary pieces.
+struct EscapingWriter<W> {
+    out: W,
+    /// The first bytes of a character whose rest is in the next piece.
+    incomplete: Vec<u8>,
+}
+
+impl<W: Write> Write for EscapingWriter<W> {
+    fn write(&mut self, piece: &[u8]) -> io::Result<usize> {
+        let mut bytes = std::mem::take(&mut self.incomplete);
+        bytes.extend_from_slice(piece);
+        let incomplete_bytes = bytes.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
+        self.incomplete = bytes.split_off(bytes.len() - incomplete_bytes);
+        let lines: Vec<String> = String::from_utf8_lossy(&bytes).split('\n').map(printable).collect();
+        self.out.write_all(lines.join("\n").as_bytes())?;
+        Ok(piece.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
 }
 
 /// Writes to stderr without escaping or a trailing newline, for prompts and progress.
@@ -87,8 +115,9 @@ fn escape_lines(text: impl Display) -> String {
     text.to_string().lines().map(|line| printable(line) + "\n").collect()
 }
 
-/// Formats rows as left-aligned columns under their headings.
+/// Formats rows as left-aligned columns under their headings. Each row stays on one line.
 pub(crate) fn as_table<const N: usize>(headings: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let rows = rows.map(|row| row.map(|cell| printable(&cell).replace('\t', "\\t")));
     let rows: Vec<_> = std::iter::once(headings.map(str::to_owned)).chain(rows).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: [usize; N] = std::array::from_fn(width);
@@ -97,4 +126,19 @@ pub(crate) fn as_table<const N: usize>(headings: [&str; N], rows: impl Iterator<
         padded.join("  ").trim_end().to_owned()
     };
     rows.iter().map(line).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_characters_are_escaped_however_the_text_is_split() {
+        let text = "é\u{9b}1m\u{202e}\r\n€\n".as_bytes();
+        for size in 1..=text.len() {
+            let mut writer = EscapingWriter { out: Vec::new(), incomplete: Vec::new() };
+            text.chunks(size).for_each(|piece| writer.write_all(piece).expect("written"));
+            assert_eq!(String::from_utf8_lossy(&writer.out), "é\\u009b1m\\u202e\\u000d\n€\n");
+        }
+    }
 }

@@ -57,7 +57,7 @@ pub enum UrlError {
 
 /// A parsed `ws://` or `wss://` stream URL. The parameters `offset`, `where`, `publish` and `publisher` are removed
 /// from its query.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct StreamAddress {
     /// Scheme, host and port, as the `http://` or `https://` URL of the broker.
     origin: Url,
@@ -316,6 +316,13 @@ impl StreamAddress {
     }
 }
 
+impl fmt::Debug for StreamAddress {
+    /// Omits the credentials.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("StreamAddress").field(&self.to_string()).finish()
+    }
+}
+
 impl fmt::Display for StreamAddress {
     /// Formats the URL without credentials and query, for use in messages.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -348,10 +355,10 @@ fn invalid_url(uri: &str, reason: UrlError) -> ClientError {
 /// Redacts everything before the last `@` of a URL for an error message. The URL may be unparsable precisely because of
 /// its password.
 fn redact_credentials(uri: &str) -> String {
-    match (uri.split_once("://"), uri.rsplit_once('@')) {
-        (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://…@{rest}"),
-        (None, Some((_, rest))) => format!("…@{rest}"),
-        _ => uri.to_owned(),
+    let Some((before, rest)) = uri.rsplit_once('@') else { return uri.to_owned() };
+    match before.split_once("://") {
+        Some((scheme, _)) if !scheme.contains(':') => format!("{scheme}://…@{rest}"),
+        _ => format!("…@{rest}"),
     }
 }
 

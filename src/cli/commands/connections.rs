@@ -47,7 +47,6 @@ pub(crate) fn run(ConnectionsCommandArgs { stream, close, confirm, admin }: Conn
     }
 }
 
-/// Clients choose their filters, so control characters are escaped.
 fn cells(connection: &ListedConnection) -> [String; HEADINGS.len()] {
     let cells = [
         Some(connection.id.clone()),
@@ -59,5 +58,5 @@ fn cells(connection: &ListedConnection) -> [String; HEADINGS.len()] {
         connection.lag.map(|lag| lag.to_string()),
         connection.filter.clone(),
     ];
-    cells.map(|cell| printable(cell.as_deref().unwrap_or("-")).to_string())
+    cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
 }

@@ -50,6 +50,6 @@ pub(crate) fn run(PublishersCommandArgs { stream, release, confirm, admin }: Pub
 }
 
 fn cells(listed: &ListedPublisher) -> [String; HEADINGS.len()] {
-    let owner = printable(listed.owner.as_deref().unwrap_or("-"));
-    [printable(&listed.publisher), owner, listed.last_seq.to_string(), listed.last_offset.to_string()]
+    let owner = listed.owner.as_deref().unwrap_or("-").to_owned();
+    [listed.publisher.clone(), owner, listed.last_seq.to_string(), listed.last_offset.to_string()]
 }

@@ -16,12 +16,16 @@ use crate::broker::local_sql_service;
 use crate::cli::admin::{AdminTarget, BrokerLocationArgs};
 use crate::cli::data_root::{DataRootArgs, ensure_data_root_exists};
 use crate::cli::error::CliError;
-use crate::cli::exit::{CliExitCode, CliResult};
+use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples;
 use crate::cli::options::LoggingArgs;
+use crate::cli::print::escape_if_terminal;
 use crate::cli::runtime::{ShutdownSignals, block_on_and_shut_down, client_runtime};
 
-const FORMATS: [&str; 6] = ["table", "csv", "ndjson", "json", "arrow", "parquet"];
+const FORMATS: [&str; 7] = ["table", "csv", "csv-raw", "ndjson", "json", "arrow", "parquet"];
+
+/// Extensions that promise a compressed file.
+const COMPRESSED_EXTENSIONS: [&str; 10] = ["gz", "gzip", "tgz", "zst", "zstd", "zip", "bz2", "xz", "lz4", "br"];
 
 /// Run a read-only SQL query
 ///
@@ -32,7 +36,8 @@ const FORMATS: [&str; 6] = ["table", "csv", "ndjson", "json", "arrow", "parquet"
 pub(crate) struct QueryCommandArgs {
     /// One SQL statement [default: read from stdin]
     sql: Option<String>,
-    /// Output format; `arrow` is an IPC stream [default: the extension of --output, else table]
+    /// Output format. `csv` puts an apostrophe before text that a spreadsheet would run as a formula, and `csv-raw`
+    /// does not. `arrow` is an IPC stream [default: the extension of --output, else table]
     #[arg(long, value_parser = FORMATS)]
     format: Option<String>,
     /// Write the result to this file, which is replaced only if the query succeeds [default: stdout]
@@ -66,7 +71,7 @@ fn read_statement() -> io::Result<String> {
 /// Runs `query` and writes the result.
 pub(crate) fn run(args: QueryCommandArgs) -> CliResult {
     let QueryCommandArgs { sql, format, output, as_of_offset, as_of, published, location, log } = args;
-    let format = format.unwrap_or_else(|| format_of(output.as_deref()).to_owned());
+    let format = choose_format(format, output.as_deref()).or_exit(CliExitCode::Usage)?;
     if output.is_none() && matches!(format.as_str(), "arrow" | "parquet") && io::stdout().is_terminal() {
         return Err(CliExitCode::Usage.report(&CliError::BinaryToTerminal));
     }
@@ -94,11 +99,22 @@ pub(crate) fn run(args: QueryCommandArgs) -> CliResult {
     }
 }
 
-fn format_of(output: Option<&Path>) -> &'static str {
-    match output.and_then(|path| path.extension()?.to_str()) {
-        Some("jsonl") => "ndjson",
-        Some("arrows") => "arrow",
-        extension => FORMATS.into_iter().find(|format| Some(*format) == extension).unwrap_or("table"),
+/// Returns the format that `--format` names, or else the extension of `--output`.
+fn choose_format(format: Option<String>, output: Option<&Path>) -> Result<String, CliError> {
+    let path = output.unwrap_or(Path::new(""));
+    let extension = path.extension().unwrap_or_default().to_string_lossy().to_lowercase();
+    if COMPRESSED_EXTENSIONS.contains(&extension.as_str()) {
+        return Err(CliError::CompressedOutput(path.to_owned()));
+    }
+    if let Some(format) = format {
+        return Ok(format);
+    }
+    match extension.as_str() {
+        "" | "txt" => Ok("table".to_owned()),
+        "jsonl" => Ok("ndjson".to_owned()),
+        "arrows" => Ok("arrow".to_owned()),
+        name if FORMATS.contains(&name) => Ok(extension),
+        _ => Err(CliError::UnknownOutputExtension(path.to_owned())),
     }
 }
 
@@ -140,12 +156,12 @@ fn write_result(
 ) -> CliResult {
     let written = block_on_and_shut_down(client_runtime()?, async {
         let Some(path) = &path else {
-            query(&mut io::stdout()).await?;
+            query(&mut escape_if_terminal(io::stdout())).await?;
             return io::stdout().flush().map_err(QueryFailure::Output);
         };
         // A device or a pipe cannot be replaced.
         if path.metadata().is_ok_and(|found| !found.is_file()) {
-            return query(&mut File::create(path).map_err(QueryFailure::Output)?).await;
+            return query(&mut escape_if_terminal(File::create(path).map_err(QueryFailure::Output)?)).await;
         }
         let path = path.canonicalize().unwrap_or_else(|_| path.clone());
         let mut signals = ShutdownSignals::listen();

@@ -32,7 +32,7 @@ fn as_text(report: &StreamDetails) -> String {
     };
     let mut text = format!("{}  stream id {stream_id}\n", stream.name);
     let state = match (&stream.error, stream.retired_us) {
-        (Some(error), _) => return text + &format!("  {}: {error}", stream.state),
+        (Some(error), _) => return text + &format!("  {}: {}", stream.state, printable(error)),
         (None, Some(at_us)) => format!("retired at {}", format_timestamp(at_us)),
         (None, None) => stream.state.to_string(),
     };

@@ -6,6 +6,7 @@ use crate::cli::admin::AdminArgs;
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
 use crate::cli::print::print_stdout;
+use crate::logging::printable;
 
 /// List the streams
 ///
@@ -41,5 +42,5 @@ fn as_text(stream: &StreamSummary) -> String {
     facts.extend((stream.state != StreamState::Active).then(|| stream.state.to_string()));
     facts.extend(stream.stream_id.as_ref().map(|id| format!("stream id {id}")));
     let error = stream.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
-    format!("{:<24} {}{error}", stream.name, facts.join(", "))
+    printable(&format!("{:<24} {}{error}", stream.name, facts.join(", ")))
 }

@@ -18,7 +18,8 @@ use utoipa::ToSchema;
 pub struct SqlRequest {
     /// One SQL statement. Each durable stream is a table.
     pub sql: String,
-    /// `json`, `ndjson`, `csv`, `arrow`, `parquet` or `table`. The default is chosen by `Accept`, and otherwise `json`.
+    /// `json`, `ndjson`, `csv`, `csv-raw`, `arrow`, `parquet` or `table`. The default is chosen by `Accept`, and
+    /// otherwise `json`. `csv` puts an apostrophe before text that a spreadsheet would run as a formula.
     pub format: Option<String>,
     /// Ignore the rows after this offset.
     pub as_of_offset: Option<i64>,

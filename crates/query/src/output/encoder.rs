@@ -12,7 +12,7 @@ use parquet::basic::{Compression, ZstdLevel};
 use parquet::file::properties::WriterProperties;
 
 use super::format::OutputFormat;
-use super::text::{self, TablePrinter};
+use super::text::{self, CsvWriter, TablePrinter};
 use super::types::result_schema;
 use crate::error::QueryError;
 use crate::sandbox::expanded_bytes;
@@ -42,7 +42,7 @@ pub(crate) fn split_batch(batch: RecordBatch) -> impl Iterator<Item = RecordBatc
 enum FormatWriter {
     Json,
     Ndjson,
-    Csv,
+    Csv(CsvWriter),
     Table(TablePrinter),
     Arrow(Box<StreamWriter<Vec<u8>>>),
     Parquet(Box<ArrowWriter<Vec<u8>>>),
@@ -66,9 +66,10 @@ impl ResultEncoder {
                 text::write_json_header(&schema, &mut header);
                 FormatWriter::Json
             }
-            OutputFormat::Csv => {
-                text::write_csv_header(&schema, &mut header);
-                FormatWriter::Csv
+            OutputFormat::Csv | OutputFormat::RawCsv => {
+                let writer = CsvWriter { escapes_formulas: format == OutputFormat::Csv };
+                writer.write_header(&schema, &mut header);
+                FormatWriter::Csv(writer)
             }
             OutputFormat::Ndjson => FormatWriter::Ndjson,
             OutputFormat::Table => FormatWriter::Table(TablePrinter::new(&schema)),
@@ -105,7 +106,7 @@ impl ResultEncoder {
         match &mut self.writer {
             FormatWriter::Json => text::write_json_rows(&batch, self.rows == 0, out)?,
             FormatWriter::Ndjson => text::write_ndjson_rows(&batch, out)?,
-            FormatWriter::Csv => text::write_csv_rows(&batch, out)?,
+            FormatWriter::Csv(writer) => writer.write_rows(&batch, out)?,
             FormatWriter::Table(printer) => printer.write(&batch, out)?,
             FormatWriter::Arrow(writer) => {
                 writer.write(&batch)?;
@@ -128,7 +129,7 @@ impl ResultEncoder {
         out.append(&mut self.header);
         match self.writer {
             FormatWriter::Json => out.extend_from_slice(b"]}\n"),
-            FormatWriter::Ndjson | FormatWriter::Csv => {}
+            FormatWriter::Ndjson | FormatWriter::Csv(_) => {}
             FormatWriter::Table(printer) => printer.finish(self.rows, out),
             FormatWriter::Arrow(writer) => out.append(&mut writer.into_inner().map_err(QueryError::from_arrow)?),
             FormatWriter::Parquet(writer) => {

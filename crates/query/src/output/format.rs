@@ -7,8 +7,11 @@ pub enum OutputFormat {
     Json,
     /// One JSON object per line.
     Ndjson,
-    /// RFC 4180 with a header line. A null is an empty field, and an empty string is `""`.
+    /// RFC 4180 with a header line. A null is an empty field, and an empty string is `""`. Text that a spreadsheet
+    /// would run as a formula gets a leading apostrophe.
     Csv,
+    /// Like [`Self::Csv`], with all text unchanged.
+    RawCsv,
     /// The Arrow IPC streaming format.
     Arrow,
     /// A Parquet file, compressed with Zstandard.
@@ -19,7 +22,8 @@ pub enum OutputFormat {
 
 impl OutputFormat {
     /// All formats.
-    pub const ALL: [Self; 6] = [Self::Json, Self::Ndjson, Self::Csv, Self::Arrow, Self::Parquet, Self::Table];
+    pub const ALL: [Self; 7] =
+        [Self::Json, Self::Ndjson, Self::Csv, Self::RawCsv, Self::Arrow, Self::Parquet, Self::Table];
 
     /// Returns the name that selects the format in a request.
     #[must_use]
@@ -28,6 +32,7 @@ impl OutputFormat {
             Self::Json => "json",
             Self::Ndjson => "ndjson",
             Self::Csv => "csv",
+            Self::RawCsv => "csv-raw",
             Self::Arrow => "arrow",
             Self::Parquet => "parquet",
             Self::Table => "table",
@@ -40,7 +45,7 @@ impl OutputFormat {
         match self {
             Self::Json => "application/json",
             Self::Ndjson => "application/x-ndjson",
-            Self::Csv => "text/csv",
+            Self::Csv | Self::RawCsv => "text/csv",
             Self::Arrow => "application/vnd.apache.arrow.stream",
             Self::Parquet => "application/vnd.apache.parquet",
             Self::Table => "text/plain",
@@ -53,7 +58,7 @@ impl OutputFormat {
         Self::ALL.into_iter().find(|format| format.name() == name)
     }
 
-    /// Returns the format with this [`media_type`](Self::media_type).
+    /// Returns the first format with this [`media_type`](Self::media_type).
     #[must_use]
     pub fn from_media_type(media_type: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|format| format.media_type().eq_ignore_ascii_case(media_type))

@@ -3,9 +3,10 @@
 use std::io::Write as _;
 
 use arrow::array::{AsArray as _, RecordBatch};
-use arrow::datatypes::Schema;
+use arrow::datatypes::{DataType, Schema};
 use arrow::error::ArrowError;
 use arrow::json::writer::NullableEncoder;
+use streamcast_proto::is_unprintable;
 use streamcast_proto::json::push_string;
 
 use super::types::sql_type_name;
@@ -73,6 +74,8 @@ fn for_each_cell(batch: &RecordBatch, mut visit: impl FnMut(usize, Option<&[u8]>
                 visit(index, None);
             } else if let Some(strings) = array.as_string_opt::<i32>() {
                 visit(index, Some(strings.value(row).as_bytes()));
+            } else if let Some(strings) = array.as_string_opt::<i64>() {
+                visit(index, Some(strings.value(row).as_bytes()));
             } else {
                 json.clear();
                 encoder.encode(row, &mut json);
@@ -83,34 +86,62 @@ fn for_each_cell(batch: &RecordBatch, mut visit: impl FnMut(usize, Option<&[u8]>
     Ok(())
 }
 
-fn push_csv_field(out: &mut Vec<u8>, text: Option<&[u8]>, is_last: bool) {
-    match text {
-        Some(text) if text.is_empty() || text.iter().any(|byte| b",\"\r\n".contains(byte)) => {
+/// Writes CSV.
+pub(super) struct CsvWriter {
+    /// Whether text that looks like a formula gets a leading apostrophe, which makes a spreadsheet take it as text.
+    pub escapes_formulas: bool,
+}
+
+impl CsvWriter {
+    pub(super) fn write_header(&self, schema: &Schema, out: &mut Vec<u8>) {
+        for (index, field) in schema.fields().iter().enumerate() {
+            self.push_field(out, field.name().as_bytes(), true);
+            out.push(if index + 1 == schema.fields().len() { b'\n' } else { b',' });
+        }
+    }
+
+    pub(super) fn write_rows(&self, batch: &RecordBatch, out: &mut Vec<u8>) -> Result<(), ArrowError> {
+        let is_text = |data_type: &DataType| !data_type.is_numeric() && !data_type.is_temporal();
+        let is_text: Vec<bool> = batch.columns().iter().map(|array| is_text(array.data_type())).collect();
+        for_each_cell(batch, |index, cell| {
+            if let Some(cell) = cell {
+                self.push_field(out, cell, is_text[index]);
+            }
+            out.push(if index + 1 == is_text.len() { b'\n' } else { b',' });
+        })
+    }
+
+    fn push_field(&self, out: &mut Vec<u8>, cell: &[u8], is_text: bool) {
+        // Spreadsheets may also split at semicolons and tabs, which would let a formula begin inside a cell.
+        let is_quoted = cell.is_empty() || cell.iter().any(|byte| b",;\t\"\r\n".contains(byte));
+        if is_quoted {
             out.push(b'"');
-            for byte in text {
+        }
+        if self.escapes_formulas && is_text && is_formula(cell) {
+            out.push(b'\'');
+        }
+        if is_quoted {
+            for byte in cell {
                 out.extend((*byte == b'"').then_some(b'"'));
                 out.push(*byte);
             }
             out.push(b'"');
+        } else {
+            out.extend_from_slice(cell);
         }
-        text => out.extend_from_slice(text.unwrap_or_default()),
-    }
-    out.push(if is_last { b'\n' } else { b',' });
-}
-
-pub(super) fn write_csv_header(schema: &Schema, out: &mut Vec<u8>) {
-    for (index, field) in schema.fields().iter().enumerate() {
-        push_csv_field(out, Some(field.name().as_bytes()), index + 1 == schema.fields().len());
     }
 }
 
-pub(super) fn write_csv_rows(batch: &RecordBatch, out: &mut Vec<u8>) -> Result<(), ArrowError> {
-    for_each_cell(batch, |index, text| push_csv_field(out, text, index + 1 == batch.num_columns()))
+/// Whether a spreadsheet may run `text` as a formula. Some skip leading white space first.
+fn is_formula(text: &[u8]) -> bool {
+    matches!(text, [b'\t' | b'\r', ..]) || matches!(text.trim_ascii_start(), [b'=' | b'+' | b'-' | b'@', ..])
 }
 
 /// Prints aligned columns in bounded memory.
 pub(super) struct TablePrinter {
     is_numeric: Vec<bool>,
+    /// Whether the result is that of `EXPLAIN`, whose plans are printed line by line.
+    is_plan: bool,
     /// `None` until the sample is complete.
     widths: Option<Vec<usize>>,
     /// Cells that have not been printed, row by row. They begin with the header until `widths` is known.
@@ -121,13 +152,25 @@ impl TablePrinter {
     pub(super) fn new(schema: &Schema) -> Self {
         Self {
             is_numeric: schema.fields().iter().map(|field| field.data_type().is_numeric()).collect(),
+            is_plan: schema.fields().iter().map(|field| field.name()).eq(["plan_type", "plan"]),
             widths: None,
             cells: schema.fields().iter().map(|field| printable(field.name().as_bytes())).collect(),
         }
     }
 
     pub(super) fn write(&mut self, batch: &RecordBatch, out: &mut Vec<u8>) -> Result<(), ArrowError> {
-        for_each_cell(batch, |_, text| self.cells.push(printable(text.unwrap_or(b"NULL"))))?;
+        for_each_cell(batch, |column, text| {
+            let text = text.unwrap_or(b"NULL");
+            if !self.is_plan || column == 0 {
+                return self.cells.push(printable(text));
+            }
+            for (index, line) in text.trim_ascii_end().split(|byte| *byte == b'\n').enumerate() {
+                if index > 0 {
+                    self.cells.push(String::new());
+                }
+                self.cells.push(printable(line));
+            }
+        })?;
         if self.widths.is_some()
             || self.cells.len() > WIDTH_SAMPLE_ROWS * self.is_numeric.len()
             || self.cells.iter().map(String::len).sum::<usize>() > WIDTH_SAMPLE_BYTES
@@ -162,11 +205,11 @@ impl TablePrinter {
     }
 }
 
-/// Escapes control characters, which could otherwise command the terminal. Line breaks stay, for `EXPLAIN`.
+/// Escapes the characters that could command the terminal, or make a value pass for another row.
 fn printable(text: &[u8]) -> String {
     let mut printed = String::with_capacity(text.len());
     for character in String::from_utf8_lossy(text).chars() {
-        if character.is_control() && character != '\n' {
+        if is_unprintable(character) {
             printed.extend(character.escape_default());
         } else {
             printed.push(character);

@@ -7,6 +7,7 @@ use streamcast_client::RejectedLine;
 
 use crate::cli::print::{pluralize, print_stderr};
 use crate::cli::progress::progress_bar;
+use crate::logging::printable;
 
 /// Number of rejected rows that are printed individually; later ones are only counted.
 const MAX_REPORTED_REJECTIONS: u64 = 20;
@@ -85,7 +86,7 @@ impl PublishProgress {
 
     /// Prints a message on its own line, even with `--quiet`.
     pub(super) fn always_note(&self, text: &str) {
-        self.bar.suspend(|| print_stderr(text));
+        self.bar.suspend(|| print_stderr(printable(text)));
     }
 
     fn counts(&self) -> String {
