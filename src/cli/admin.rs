@@ -156,7 +156,16 @@ impl AdminTarget {
         request: AdminRequest,
         progress: &(dyn Fn(Value) + Sync),
     ) -> CliResult<T> {
-        let result = match self {
+        self.attempt(request, progress)?.map_err(AdminCallError::report)
+    }
+
+    /// Like [`Self::call_with_progress`], but leaves it to the caller to print the operation's own error.
+    pub(crate) fn attempt<T: DeserializeOwned>(
+        &self,
+        request: AdminRequest,
+        progress: &(dyn Fn(Value) + Sync),
+    ) -> CliResult<Result<T, AdminCallError>> {
+        Ok(match self {
             Self::Broker(broker) => broker.call(request, progress),
             Self::Offline(config) => {
                 if !matches!(
@@ -169,8 +178,7 @@ impl AdminTarget {
                     .map_err(AdminError::from);
                 result.map_err(AdminCallError::Operation).and_then(decode)
             }
-        };
-        result.map_err(AdminCallError::report)
+        })
     }
 }
 
@@ -211,6 +219,12 @@ impl BrokerConnection {
         &self.client
     }
 
+    /// Waits for requests of [`Self::client`].
+    pub(crate) fn block_on<T>(&self, requests: impl Future<Output = T>) -> T {
+        // panics: never, because only `drop` takes the runtime.
+        self.runtime.as_ref().expect("the runtime is present").block_on(requests)
+    }
+
     /// Runs one operation on the broker.
     pub(crate) fn call<T: DeserializeOwned>(
         &self,
@@ -228,9 +242,7 @@ impl BrokerConnection {
         body: &Value,
         progress: &dyn Fn(Value),
     ) -> Result<T, AdminCallError> {
-        // panics: never, because only `drop` takes the runtime.
-        let runtime = self.runtime.as_ref().expect("the runtime is present");
-        match runtime.block_on(self.client.admin(operation, body, progress)).map_err(AdminCallError::Transport)? {
+        match self.block_on(self.client.admin(operation, body, progress)).map_err(AdminCallError::Transport)? {
             AdminOutcome::Succeeded(result) => decode(result),
             AdminOutcome::Failed(error) => Err(AdminCallError::Operation(decode(error)?)),
         }
@@ -315,43 +327,36 @@ pub(crate) fn print_warnings(warnings: &[String]) {
 /// The `--yes` option of the destructive commands.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct ConfirmArgs {
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation; without a terminal, a command that would ask needs this
     #[arg(long, short)]
     yes: bool,
 }
 
 impl ConfirmArgs {
-    /// Whether [`Self::confirm`] will ask.
+    /// Whether `--yes` is absent, so that it is worth finding out what to ask.
     pub(crate) fn asks(self) -> bool {
         !self.yes
     }
 
-    /// Whether [`Self::confirm_at_terminal`] will ask.
-    pub(crate) fn asks_at_terminal(self) -> bool {
-        self.asks() && io::stdin().is_terminal()
-    }
-
-    /// Asks `question` on stderr unless `--yes` was given, and fails unless stdin answers yes.
+    /// Succeeds if `--yes` was given, or the user at the terminal answers `question` with yes. Without a terminal on
+    /// stdin, nothing is read, and the error quotes the question.
     pub(crate) fn confirm(self, question: &str) -> CliResult {
         if self.yes {
             return Ok(());
         }
-        write_stderr(format_args!("{} [y/N] ", crate::logging::printable(question)));
+        if !io::stdin().is_terminal() {
+            return Err(CliExitCode::Usage.report(&CliError::NoTerminalToConfirm(question.to_owned())));
+        }
+        write_stderr(format_args!("{} [y/N] ", printable(question)));
         let mut answer = String::new();
         let is_read = io::stdin().lock().read_line(&mut answer).is_ok();
-        if !io::stdin().is_terminal() || !answer.ends_with('\n') {
+        if !answer.ends_with('\n') {
             write_stderr("\n");
         }
         if is_read && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
             return Ok(());
         }
         Err(CliExitCode::Usage.report(&CliError::NotConfirmed))
-    }
-
-    /// Like [`Self::confirm`], but a script whose stdin is not a terminal is not asked. For commands whose options
-    /// already state what is given up.
-    pub(crate) fn confirm_at_terminal(self, question: &str) -> CliResult {
-        if self.asks_at_terminal() { self.confirm(question) } else { Ok(()) }
     }
 }
 

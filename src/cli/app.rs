@@ -5,8 +5,9 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::commands::{
-    accept_loss, backup, cluster, connections, create, delete, demo, doctor, flush, ingest, keys, maintain, migrate,
-    publish, publishers, query, relay, restore, retain, retire, schema, serve, show, streams, subscribe, upgrade,
+    accept_loss, backup, cluster, connections, create, delete, demo, doctor, erase, flush, ingest, keys, maintain,
+    migrate, publish, publishers, query, relay, restore, retain, retire, schema, serve, show, streams, subscribe,
+    upgrade,
 };
 use super::exit::CliExitCode;
 use super::help::{examples_and_exit_codes, with_grouped_commands};
@@ -51,6 +52,7 @@ enum CliCommand {
     Ingest(ingest::IngestCommandArgs),
     Migrate(migrate::MigrateSchemaCommandArgs),
     Retain(retain::RetentionCommandArgs),
+    Erase(erase::EraseCommandArgs),
     Flush(flush::FlushCommandArgs),
     Retire(retire::RetireStreamCommandArgs),
     Revive(retire::ReviveStreamCommandArgs),
@@ -116,6 +118,7 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Retire(args)) => retire::retire(args),
         Some(CliCommand::Revive(args)) => retire::revive(args),
         Some(CliCommand::Retain(args)) => retain::run(args),
+        Some(CliCommand::Erase(args)) => erase::run(args),
         Some(CliCommand::Backup(args)) => backup::run(args),
         Some(CliCommand::Upgrade(args)) => upgrade::run(args),
         Some(CliCommand::Restore(args)) => restore::run(args),

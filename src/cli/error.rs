@@ -129,8 +129,17 @@ pub(crate) enum CliError {
     #[diagnostic(code(upgrade_refused))]
     BrokerNotRunning(PathBuf),
     #[error("not confirmed; nothing was changed")]
-    #[diagnostic(code(not_confirmed), help("Answer y, or pass --yes."))]
+    #[diagnostic(code(not_confirmed), help("Answer y at a terminal, or pass --yes."))]
     NotConfirmed,
+    #[error("{0} There is no terminal to answer from; nothing was changed")]
+    #[diagnostic(code(not_confirmed), help("Answer y at a terminal, or pass --yes."))]
+    NoTerminalToConfirm(String),
+    #[error("`erase` needs a running broker, and none is serving {}", .0.display())]
+    #[diagnostic(code(erase_needs_broker), help("Start the broker, or name it with --root or --url."))]
+    EraseWithoutBroker(PathBuf),
+    #[error("one erasure takes at most {0} offsets")]
+    #[diagnostic(code(invalid_option))]
+    TooManyOffsets(u64),
     #[error("cannot load rows into stream {stream:?}: it is {state}")]
     #[diagnostic(code(stream_not_loadable), help("`ingest` needs a durable stream that the broker is serving."))]
     NotLoadable { stream: String, state: streamcast_streams::StreamState },

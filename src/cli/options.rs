@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use streamcast_client::{ConnectionOptions, TlsTrustStore};
+use streamcast_proto::json;
 
 use super::error::CliError;
 use super::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
@@ -212,6 +213,20 @@ pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
     match text.parse::<f64>() {
         Ok(value) if (0.0..=1e9).contains(&value) => Ok(Duration::from_secs_f64(value)),
         _ => Err("expected a number of seconds, such as 5 or 0.5".to_owned()),
+    }
+}
+
+/// Checks that the value of `--where` is a JSON object, and returns its text.
+///
+/// # Errors
+/// Returns a message for clap.
+pub(crate) fn parse_filter(text: &str) -> Result<String, String> {
+    // Validate the `--filter` value with the broker's own JSON parser, which accepts integers of any size, so that no
+    // valid filter is rejected here.
+    match json::parse(text.as_bytes()) {
+        Ok(json::JsonValue::Object(_)) => Ok(text.to_owned()),
+        Ok(_) => Err("a filter must be a JSON object, such as {\"symbol\": \"ES\"}".to_owned()),
+        Err(error) => Err(format!("{error}; quote it for the shell, such as '{{\"symbol\": \"ES\"}}'")),
     }
 }
 

@@ -1,6 +1,7 @@
 //! HTTP client for the broker's control API (docs/reference/http-api.md#control-api), also used to read pages of rows.
 
 pub(crate) mod admin;
+pub(crate) mod erase;
 pub(crate) mod query;
 pub(crate) mod typed;
 
@@ -108,8 +109,7 @@ impl ControlApiClient {
         Self::for_address(StreamAddress::parse_broker(url)?.with_token(token), &trust)
     }
 
-    /// Creates a client for the admin socket at `path`, which serves only [`ControlApiClient::admin`] and
-    /// [`ControlApiClient::query`].
+    /// Creates a client for the admin socket at `path`, which serves the admin API, the batch API and SQL.
     ///
     /// # Errors
     /// [`ClientError::Tls`] if the HTTP client cannot be built.

@@ -62,6 +62,7 @@ pub use arrow;
 pub use client::{Client, ClientBuilder};
 pub use connection::ConnectionOptions;
 pub use control::admin::AdminOutcome;
+pub use control::erase::RowSelection;
 pub use control::query::{QueryEvent, QueryResponse};
 pub use control::typed::{
     ApiError, Entry, EntryPage, Erasure, ErasureMarker, Inserted, NewStream, ReadRequest, Retention, StreamInfo,

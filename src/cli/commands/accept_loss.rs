@@ -4,6 +4,7 @@ use streamcast_lake::DataLossReport;
 use streamcast_streams::{accept_loss, check_not_replicated};
 
 use crate::cli::admin::report_admin_error;
+use crate::cli::admin::{ConfirmArgs, report_admin_error};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
 use crate::cli::offline::{OfflineCommandCommonArgs, lifecycle_failure};
@@ -17,6 +18,8 @@ use crate::cli::print::{print_stderr, print_stdout};
 #[command(after_help = examples(&["accept-loss --root data"]))]
 pub(crate) struct AcceptDataLossCommandArgs {
     #[command(flatten)]
+    confirm: ConfirmArgs,
+    #[command(flatten)]
     root: OfflineCommandCommonArgs,
 }
 
@@ -24,6 +27,7 @@ pub(crate) struct AcceptDataLossCommandArgs {
 pub(crate) fn run(args: AcceptDataLossCommandArgs) -> CliResult {
     let config = args.root.load_config()?;
     check_not_replicated(&config.root).map_err(|error| report_admin_error(&error.into()))?;
+    args.confirm.confirm(&format!("Give up the rows that {} has lost?", config.root.display()))?;
     let mut printed = None;
     let accepted = accept_loss(&config, &mut |loss| printed = Some(print_stdout(describe_loss(loss, args.root.json))));
     if printed.is_some() {

@@ -9,6 +9,7 @@ pub(super) mod create;
 pub(super) mod delete;
 pub(super) mod demo;
 pub(super) mod doctor;
+pub(super) mod erase;
 pub(super) mod flush;
 pub(super) mod ingest;
 pub(super) mod keys;

@@ -6,6 +6,7 @@ use streamcast_streams::{AdminRequest, RestoreBackupArgs, RestoreStreamArgs, Res
 
 use super::backup;
 use crate::cli::admin::{AdminArgs, ConfirmArgs, print_warnings};
+use crate::cli::admin::{AdminArgs, AdminCallError, AdminTarget, ConfirmArgs, print_warnings};
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
@@ -67,13 +68,8 @@ pub(crate) fn run(args: RestoreCommandArgs) -> CliResult {
     let (Ok([stream]), Some(published)) = (<[String; 1]>::try_from(args.streams), args.published) else {
         return Err(CliExitCode::Usage.report(&CliError::SeveralStreamsToRestore));
     };
-    if take_over {
-        confirmation.confirm_at_terminal(&format!(
-            "Take {stream} over, and give up the rows that its owner has not published?"
-        ))?;
-    }
     let request = RestoreStreamArgs { stream, published, revive, take_over, exactly_once, ignore_replica, table_only };
-    let restored: RestoredStream = admin.call(AdminRequest::Restore(request))?;
+    let restored = restore_confirmed(&admin.target()?, request, confirmation)?;
     print_warnings(&restored.warnings);
     admin.print(&restored, |RestoredStream { name, log, rows, published_end, next_offset, notes, .. }| {
         format!(
@@ -83,4 +79,28 @@ pub(crate) fn run(args: RestoreCommandArgs) -> CliResult {
             notes.join("\n")
         )
     })
+}
+
+/// Restores a stream from its tables. Without `--yes`, the options that give up rows are held back until a refusal
+/// shows that they are needed, and the user agrees.
+fn restore_confirmed(
+    target: &AdminTarget,
+    request: RestoreStreamArgs,
+    confirmation: ConfirmArgs,
+) -> CliResult<RestoredStream> {
+    let RestoreStreamArgs { stream, take_over, ignore_replica, .. } = &request;
+    if confirmation.asks() && (*take_over || *ignore_replica) {
+        let harmless = RestoreStreamArgs { take_over: false, ignore_replica: false, ..request.clone() };
+        let is_overridden = |code: &str| match code {
+            "stream_not_released" => *take_over,
+            "restore_buffer_replica" | "restore_unpublished_buffer" => *ignore_replica,
+            _ => false,
+        };
+        match target.attempt(AdminRequest::Restore(harmless), &|_| {})? {
+            Err(AdminCallError::Operation(error)) if error.code.as_deref().is_some_and(is_overridden) => {}
+            outcome => return outcome.map_err(AdminCallError::report),
+        }
+        confirmation.confirm(&format!("Take {stream} over, and give up the rows that its owner has not published?"))?;
+    }
+    target.call(AdminRequest::Restore(request))
 }

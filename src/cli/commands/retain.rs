@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use streamcast_proto::{RetentionPolicy, RetentionUpdate};
-use streamcast_streams::{AdminRequest, RetainedStream, RetentionArgs, RetentionPreview};
+use streamcast_streams::{AdminRequest, RetainedStream, RetentionArgs, RetentionPreview, StreamList};
+use streamcast_sys::now_us;
 
 use crate::cli::admin::{AdminArgs, ConfirmArgs};
+use crate::cli::admin::{AdminArgs, AdminTarget, ConfirmArgs};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
 use crate::cli::print::print_stderr;
@@ -37,7 +39,7 @@ pub(crate) struct RetentionCommandArgs {
     admin: AdminArgs,
 }
 
-/// Runs `retain`. At a terminal, asks first if the new limits would expire rows at once.
+/// Runs `retain`. Asks first if the new limits may expire rows at once.
 pub(crate) fn run(args: RetentionCommandArgs) -> CliResult {
     let RetentionCommandArgs { name, max_age, max_bytes, dry_run, confirm, admin } = args;
     let update @ RetentionUpdate { max_age_us, max_bytes } = retention_update(max_age, max_bytes);
@@ -48,11 +50,16 @@ pub(crate) fn run(args: RetentionCommandArgs) -> CliResult {
     if dry_run {
         return admin.print(&call(true)?, |result| describe_preview(&name, result.preview.as_ref()));
     }
-    if update.sets_limit()
-        && confirm.asks_at_terminal()
-        && let Some(preview) = call(true)?.preview
-    {
-        confirm.confirm(&format!("{}. Continue?", describe_preview(&name, Some(&preview))))?;
+    if update.sets_limit() && confirm.asks() {
+        let current = call(true)?;
+        if let Some(preview) = &current.preview {
+            confirm.confirm(&format!("{}. Continue?", describe_preview(&name, Some(preview))))?;
+        } else if let Some(max_age_us) = max_age_us.flatten()
+            && current.retention_us.is_none_or(|current_us| max_age_us < current_us)
+            && may_have_rows_older_than(&target, &name, max_age_us)?
+        {
+            confirm.confirm(&format!("{name} is older than this limit, so rows may expire at once. Continue?"))?;
+        }
     }
     let retained = call(false)?;
     if let Some(floor) = retained.pending_floor {
@@ -60,6 +67,13 @@ pub(crate) fn run(args: RetentionCommandArgs) -> CliResult {
     }
     let policy = RetentionPolicy { max_age_us: retained.retention_us, max_bytes: retained.retention_bytes };
     admin.print(&retained, |_| format!("{name} keeps rows {}", format_retention(policy)))
+}
+
+/// Whether the stream has rows and was created more than `age_us` ago. A preview covers only whole files.
+fn may_have_rows_older_than(target: &AdminTarget, name: &str, age_us: i64) -> CliResult<bool> {
+    let StreamList { streams } = target.call(AdminRequest::Streams { stream: Some(name.to_owned()) })?;
+    let cutoff_us = now_us().saturating_sub(age_us);
+    Ok(streams.iter().any(|stream| stream.first_offset < stream.end_offset && stream.created_us < Some(cutoff_us)))
 }
 
 fn describe_preview(name: &str, preview: Option<&RetentionPreview>) -> String {

@@ -33,7 +33,7 @@ pub(crate) struct ReviveStreamCommandArgs {
 
 /// Runs `retire` and prints the stream's end offset.
 pub(crate) fn retire(RetireStreamCommandArgs { name, confirm, admin }: RetireStreamCommandArgs) -> CliResult {
-    confirm.confirm_at_terminal(&format!("Retire {name}? Its publishers are refused, and their marks are deleted."))?;
+    confirm.confirm(&format!("Retire {name}? Its publishers are refused until it is revived."))?;
     let retired = admin.call(AdminRequest::Retire { stream: name })?;
     admin.print(&retired, |RetiredStream { name, end_offset }| {
         format!("{name} is retired; it ends before offset {end_offset}")

@@ -13,7 +13,7 @@ use streamcast_client::{
     ClientError, GreetingFrame, ResumingSubscriber, ResumingSubscriberOptions, RowFrame, SavedConsumerOffset,
     SavedOffsetFile, SubscriberEvent,
 };
-use streamcast_proto::{DiagnosticDisplayExt as _, WireFormat, json};
+use streamcast_proto::{DiagnosticDisplayExt as _, WireFormat};
 use tokio::sync::watch;
 
 use self::arrow_output::{ArrowOutput, ArrowOutputError};
@@ -23,7 +23,7 @@ use crate::cli::admin::BrokerLocationArgs;
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples_and_exit_codes;
-use crate::cli::options::parse_seconds;
+use crate::cli::options::{parse_filter, parse_seconds};
 use crate::cli::print::print_stderr;
 use crate::cli::runtime::{ShutdownSignals, block_on_and_shut_down, client_runtime};
 use crate::cli::stream_url::stream_address;
@@ -343,15 +343,5 @@ fn parse_format(text: &str) -> Result<WireFormat, String> {
         "json" => Ok(WireFormat::Json),
         "arrow" => Ok(WireFormat::Arrow),
         _ => Err("expected json or arrow".to_owned()),
-    }
-}
-
-fn parse_filter(text: &str) -> Result<String, String> {
-    // Validate the `--filter` value with the broker's own JSON parser, which accepts integers of any size, so that no
-    // valid filter is rejected here.
-    match json::parse(text.as_bytes()) {
-        Ok(json::JsonValue::Object(_)) => Ok(text.to_owned()),
-        Ok(_) => Err("a filter must be a JSON object, such as {\"symbol\": \"ES\"}".to_owned()),
-        Err(error) => Err(format!("{error}; quote it for the shell, such as '{{\"symbol\": \"ES\"}}'")),
     }
 }

@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use streamcast_proto::json::deserialize;
 
-use super::MAX_RETRIES;
 use super::admin::AdminOutcome;
+use super::erase::RowSelection;
 use super::query::QueryEvent;
+use super::{ControlApiClient, MAX_RETRIES};
 use crate::address::percent_encode;
 use crate::client::Client;
 use crate::error::{ClientError, HttpStatusError};
@@ -190,12 +191,12 @@ impl Client {
     pub async fn create_stream(&self, name: &str, settings: &NewStream) -> Result<StreamInfo, ApiError> {
         let mut body = serde_json::to_value(settings)?;
         body["name"] = name.into();
-        self.call(Method::POST, "/v1/streams", Some(body.to_string()), 0).await
+        self.http().call(Method::POST, "/v1/streams", Some(body.to_string()), 0).await
     }
 
     /// Describes a durable stream.
     pub async fn describe_stream(&self, stream: &str) -> Result<StreamInfo, ApiError> {
-        self.call(Method::GET, &stream_path(stream, ""), None, MAX_RETRIES).await
+        self.http().call(Method::GET, &stream_path(stream, ""), None, MAX_RETRIES).await
     }
 
     /// Lists all durable streams that the credentials may read.
@@ -207,7 +208,7 @@ impl Client {
         }
         let (mut streams, mut path) = (Vec::new(), "/v1/streams".to_owned());
         loop {
-            let page: Page = self.call(Method::GET, &path, None, MAX_RETRIES).await?;
+            let page: Page = self.http().call(Method::GET, &path, None, MAX_RETRIES).await?;
             streams.extend(page.streams);
             let Some(next) = page.next else { return Ok(streams) };
             path = format!("/v1/streams?after={}", percent_encode(&next));
@@ -217,12 +218,12 @@ impl Client {
     /// Replaces both retention limits of a stream.
     pub async fn set_retention(&self, stream: &str, retention: Retention) -> Result<(), ApiError> {
         let body = Some(serde_json::to_string(&retention)?);
-        self.call::<Value>(Method::PUT, &stream_path(stream, "/retention"), body, MAX_RETRIES).await.map(drop)
+        self.http().call::<Value>(Method::PUT, &stream_path(stream, "/retention"), body, MAX_RETRIES).await.map(drop)
     }
 
     /// Deletes a stream. The name is free at once, and the data is removed in the background.
     pub async fn delete_stream(&self, stream: &str) -> Result<(), ApiError> {
-        self.call::<Value>(Method::DELETE, &stream_path(stream, ""), None, 0).await.map(drop)
+        self.http().call::<Value>(Method::DELETE, &stream_path(stream, ""), None, 0).await.map(drop)
     }
 
     /// Starts a new log with the columns `schema`, as JSON Schema (docs/guides/change-a-schema.md). Returns false if the
@@ -259,7 +260,7 @@ impl Client {
         let key = json!(idempotency_key.map_or_else(random_key, str::to_owned));
         let entries = serde_json::to_string(rows)?;
         let body = format!(r#"{{"idempotencyKey":{key},"returnEntryIds":false,"entries":{entries}}}"#);
-        self.call(Method::POST, &stream_path(stream, "/entries"), Some(body), MAX_RETRIES).await
+        self.http().call(Method::POST, &stream_path(stream, "/entries"), Some(body), MAX_RETRIES).await
     }
 
     /// Reads one page of rows.
@@ -276,17 +277,16 @@ impl Client {
             filter.as_ref().map(|filter| format!("where={}", percent_encode(&filter.to_string()))),
         ];
         let query = parameters.into_iter().flatten().collect::<Vec<_>>().join("&");
-        self.call(Method::GET, &stream_path(stream, &format!("/entries?{query}")), None, MAX_RETRIES).await
+        self.http().call(Method::GET, &stream_path(stream, &format!("/entries?{query}")), None, MAX_RETRIES).await
     }
 
     /// Erases all rows that match `filter`, which must not be empty.
     pub async fn erase(&self, stream: &str, filter: &Value) -> Result<Erasure, ApiError> {
-        let body = json!({"idempotencyKey": random_key(), "where": filter}).to_string();
-        self.call(Method::POST, &stream_path(stream, "/erasures"), Some(body), MAX_RETRIES).await
+        self.http().erase(stream, &RowSelection::Filter(filter.to_string())).await
     }
 
     /// Runs a SQL statement and collects its result, with each row deserialized from an object keyed by column name.
-    /// Cancelling the call cancels the query. [`ControlApiClient::query`](super::ControlApiClient::query) streams large
+    /// Cancelling the call cancels the query. [`ControlApiClient::query`] streams large
     /// results.
     ///
     /// # Examples
@@ -335,9 +335,11 @@ impl Client {
             }
         }
     }
+}
 
-    /// Sends a request, repeating it up to `retries` times after connection failures.
-    async fn call<T: DeserializeOwned>(
+impl ControlApiClient {
+    /// Sends a request of the batch API, repeating it up to `retries` times after connection failures.
+    pub(super) async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
@@ -345,13 +347,13 @@ impl Client {
         retries: usize,
     ) -> Result<T, ApiError> {
         let request = || {
-            let request = self.http().request(method.clone(), path)?;
+            let request = self.request(method.clone(), path)?;
             Ok(match &body {
                 Some(body) => request.header(CONTENT_TYPE, "application/json").body(body.clone()),
                 None => request,
             })
         };
-        let response = self.http().send_with_retries(retries, request).await?;
+        let response = self.send_with_retries(retries, request).await?;
         if (200..300).contains(&response.status) {
             return Ok(deserialize(&response.body)?);
         }
@@ -359,10 +361,10 @@ impl Client {
     }
 }
 
-fn stream_path(stream: &str, rest: &str) -> String {
+pub(super) fn stream_path(stream: &str, rest: &str) -> String {
     format!("/v1/streams/{}{rest}", percent_encode(stream))
 }
 
-fn random_key() -> String {
+pub(super) fn random_key() -> String {
     uuid::Uuid::new_v4().hyphenated().to_string()
 }
