@@ -13,7 +13,7 @@ class OnlineOperations(AdminTestCase):
     async def test_only_the_changed_streams_clients_are_closed_and_with_a_retryable_code(self):
         async with Broker(stream("r", A), stream("other", A)) as broker:
             bystander = await self.subscribe(broker, "other")
-            for args in ("migrate", "r", "--schema", schema_file(broker, WIDER)), ("retire", "r"), ("revive", "r"):
+            for args in ("migrate", "r", "--schema", schema_file(broker, WIDER)), ("retire", "r", "--yes"), ("revive", "r"):
                 subscriber = await self.subscribe(broker, "r")
                 await self.admin(broker, *args)
                 await self.assert_closed(subscriber, 1001)
@@ -25,7 +25,7 @@ class OnlineOperations(AdminTestCase):
             subscriber = await self.subscribe(broker, "r")
             await broker.publish("r", row(0))
             await self.admin(broker, "flush", "r")
-            await self.admin(broker, "retain", "r", "--max-age", "1d")
+            await self.admin(broker, "retain", "r", "--max-age", "1d", "--yes")
             await self.admin(broker, "migrate", "r", "--schema", schema_file(broker, A))
             await self.admin(broker, "migrate", "r", "--schema", schema_file(broker, A), "--sort-by", "no", code=2)
             await self.admin(broker, "revive", "r", code=2)

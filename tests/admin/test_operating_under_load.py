@@ -86,7 +86,7 @@ class OperatingUnderLoad(AdminTestCase):
             await step("backup", broker.home / "backup")
             await self.command("backup", "--verify", broker.home / "backup")
             await self.command("restore", "--backup", broker.home / "backup", "--root", broker.home / "copy")
-            await step("retain", "r", "--max-age", "30d")
+            await step("retain", "r", "--max-age", "30d", "--yes")
             await step("delete", "other", "--yes")
 
             done.set()

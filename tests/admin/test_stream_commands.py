@@ -48,9 +48,9 @@ class CommandScenarios:
         migrated = await self.result(broker, "migrate", "r", "--schema", schema_file(broker, WIDER))
         self.assertEqual((migrated["changed"], migrated["start_offset"]), (True, 4))
         self.assertIn(migrated["table"], await self.admin(broker, "migrate", "r", "--schema", schema_file(broker, WIDER)))
-        await self.admin(broker, "retain", "r", "--max-age", "30d", "--max-bytes", "1GiB")
+        await self.admin(broker, "retain", "r", "--max-age", "30d", "--max-bytes", "1GiB", "--yes")
         await self.admin(broker, "retain", "r", "--max-bytes", "none")
-        self.assertEqual((await self.result(broker, "retire", "r"))["end_offset"], 4)
+        self.assertEqual((await self.result(broker, "retire", "r", "--yes"))["end_offset"], 4)
         self.assertEqual((await self.states(broker))["r"], "retired")
         await self.ingest("r", 1, code=2)
         self.assertEqual((await self.result(broker, "revive", "r"))["log"], "r-v3")
@@ -74,7 +74,7 @@ class CommandScenarios:
         await self.admin(broker, "revive", "r", code=2)
         self.assertIn("nothing was loaded", await self.admin(broker, "ingest", "r", broker.home / "bad.ndjson", code=4))
         self.assertIn("[stream_is_configured]", await self.admin(broker, "delete", "configured", "--yes", code=2))
-        for args in ["show"], ["streams"], ["flush"], ["retire"], ["revive"], ["retain", "--max-age", "1d"], ["delete", "--yes"]:
+        for args in ["show"], ["streams"], ["flush"], ["retire", "--yes"], ["revive"], ["retain", "--max-age", "1d"], ["delete", "--yes"]:
             self.assertIn("[stream_not_in_data_root]", await self.admin(broker, *args, "absent", code=1))
         self.assertEqual(await self.result(broker, "show", "r"), before)
         self.assertEqual(list(await self.states(broker)), ["configured", "live", "r"])
@@ -87,15 +87,15 @@ class CommandScenarios:
         loaded = await self.result(self.broker, "ingest", "r", self.broker.home / "rows.ndjson", "--skip-rows", 26)
         self.assertEqual(loaded, {"rows": 14, "first_offset": 1, "end_offset": 15})
 
-    async def test_delete_asks_then_removes_the_tables_and_frees_the_name(self):
+    async def test_delete_needs_yes_then_removes_the_tables_and_frees_the_name(self):
         broker, tables = self.broker, self.broker.home / "tables"
         first = await self.create("r", "--published", f"file://{tables}")
         await self.ingest("r", 3)
         await self.admin(broker, "flush", "r")
         self.assertTrue(list(tables.glob("r/r/data/*/*.parquet")))
-        for answer in b"", b"n\n":
+        for answer in b"", b"y\n":
             self.assertIn("[not_confirmed]", await self.admin(broker, "delete", "r", given=answer, code=2))
-        self.assertIn("r is deleted", await self.admin(broker, "delete", "r", given=b"y\n"))
+        self.assertIn("r is deleted", await self.admin(broker, "delete", "r", "--yes"))
         self.assertNotIn("r", await self.states(broker))
         await eventually(lambda: not (tables / "r/r").exists() and not (broker.root / "r").exists(), "the files were not removed")
         self.assertNotEqual((await self.create("r"))["stream_id"], first["stream_id"])

@@ -108,7 +108,7 @@ class StreamLifecycleErasureTests(ApiCase):
         await self.migrate(hashes("base64"))
         self.api.close()
         await self.broker.stop()
-        self.broker.tool("retain", "t", "--max-age", "1s")
+        self.broker.tool("retain", "t", "--max-age", "1s", "--yes")
         time.sleep(1.1)
         self.broker.tool("maintain")
         self.broker.tool("retain", "t", "--max-age", "none")

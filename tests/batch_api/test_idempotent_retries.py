@@ -63,4 +63,4 @@ class IdempotentRetryTests(ApiCase):
                 self.assertEqual(api.insert("t", [row], idempotencyKey="new").code, refused)
                 self.assertEqual(api.insert("t", [fits], idempotencyKey="k").code, (409, "idempotency_key_reused"))
             if state == "migrated":
-                await self.offline("retire", "t")
+                await self.offline("retire", "t", "--yes")

@@ -76,7 +76,7 @@ class RetentionAndOffsetTests(ApiCase):
         created = api.insert("t", [{"id": 1, "price": 1.5}] * 5).json
         api.close()
         self.assertEqual(await self.broker.stop(), 0)
-        for args in ("retain", "t", "--max-age", "1ms"), ("maintain", "t"), ("retire", "t"):
+        for args in ("retain", "t", "--max-age", "1ms", "--yes"), ("maintain", "t"), ("retire", "t", "--yes"):
             self.broker.tool(*args)
         self.broker.root = self.broker.home / "other"
         self.broker.tool("restore", "t", "--published", f"file://{lost}", "--revive")
@@ -155,7 +155,7 @@ class DeclaredStreamTests(ApiCase):
         self.api.close()
         await self.broker.stop()
         with self.assertRaisesRegex(AssertionError, "stream_has_history_guard"):
-            self.broker.tool("retain", "g", "--max-age", "1s", "--config", str(self.broker.home / "streamcast.toml"))
+            self.broker.tool("retain", "g", "--max-age", "1s", "--yes", "--config", str(self.broker.home / "streamcast.toml"))
 
     async def test_insert_spanning_stream_restart_is_rejected(self):
         self.control("s", self.declaration, If_None_Match="*")

@@ -47,7 +47,7 @@ class RetentionLimitTests(AsyncTestCase):
             publish(4)
             api.close()
             await broker.stop()
-            broker.tool("retire", "t")
+            broker.tool("retire", "t", "--yes")
             broker.tool("revive", "t")
             await broker.start()
             self.assertEqual(api.call("PUT", RETENTION, {"maxBytes": limit}).json["maxBytes"], limit)

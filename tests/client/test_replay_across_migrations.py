@@ -59,8 +59,8 @@ class MigratedStreamTests(ApiCase):
 
     async def test_rows_keep_their_bytes_across_migrations_and_a_revival(self):
         frames = await self.three_logs()
-        for command in "retire", "revive":
-            await self.offline(command, "t")
+        for command in ("retire", "--yes"), ("revive",):
+            await self.offline(*command, "t")
             self.assertEqual(await self.frames("?offset=0", 6), frames)
             self.assertEqual(await self.frames("?offset=2", 5), frames[1:])
             entries = self.api.everything("t", after=self.start, limit=3)
@@ -129,7 +129,7 @@ class BucketHistoryTests(SharedBucketMixin, AsyncCase):
 
             await broker.publish(1, 700)
             broker.stop()
-            run("retire", "t")
+            run("retire", "t", "--yes")
             run("revive", "t")
             broker.start()
             await broker.publish(701, 5)

@@ -318,7 +318,8 @@ class History(Page):
         source.admin("flush", stream="back")
         # Only a takeover from a broker that has not released the stream skips offsets.
         source.kill()
-        restored.command("restore", "back", "--take-over", "--published", f"file://{source.path('root')}", "--root", str(restored.path("root")))
+        tables = f"file://{source.path('root')}"
+        restored.command("restore", "back", "--take-over", "--yes", "--published", tables, "--root", str(restored.path("root")))
         restored.start()
         inserted = restored.insert("back", [{"id": number, "kind": "new"} for number in range(151, 154)])
         self.assertGreater(inserted["offset"], 1 << 32)

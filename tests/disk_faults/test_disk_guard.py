@@ -115,6 +115,6 @@ class DiskGuard(AsyncTestCase):
     async def test_retention_can_be_set_on_a_full_disk_without_a_broker(self):
         async with self.filled_by_another_process() as broker:
             broker.kill()
-            broker.tool("retain", "big", "--max-bytes", "1")
+            broker.tool("retain", "big", "--max-bytes", "1", "--yes")
             await broker.start()
             until(lambda: len(parquet_files(broker, "big")) <= 1)

@@ -219,7 +219,7 @@ class FullDisk(AsyncTestCase):
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root", **UNGUARDED) as broker:
                 await broker.stop()
-                broker.tool("retire", "x")
+                broker.tool("retire", "x", "--yes")
                 await broker.start()
                 self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')).code, 201)
                 await fill_all(disk, broker)

@@ -47,7 +47,7 @@ class InterruptedLifecycleOnFullDisk(CliTestCase):
     async def test_half_retired_stream_is_served(self):
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
-                await self.kill_after_metadata_commit(broker, "retire", "x")
+                await self.kill_after_metadata_commit(broker, "retire", "x", "--yes")
                 with keep_full(disk):
                     await broker.start()
                     self.assertEqual(await ids(broker), [0])

@@ -76,7 +76,7 @@ class LocalCatalog(CatalogCase):
             for method, path in [("DELETE", "namespaces/streams/tables/t"), ("POST", "namespaces/streams/tables/t"), ("POST", "namespaces")]:
                 self.assertEqual(request(broker, method, path), (403, refusal))
 
-            self.run_command(broker, "retire", "t")
+            self.run_command(broker, "retire", "t", "--yes")
             self.assertEqual(ids(catalog, "streams", "t"), list(range(6)))
 
     async def test_a_migrated_stream_has_one_table_per_log(self):

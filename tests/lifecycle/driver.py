@@ -225,7 +225,7 @@ class Retire(CommandCase):
     retired = True
 
     def command(self):
-        return "retire", "r", "--root", self.sandbox.root
+        return "retire", "r", "--yes", "--root", self.sandbox.root
 
     def check_after_kill(self):
         super().check_after_kill()
@@ -238,7 +238,7 @@ class Retire(CommandCase):
 class Revive(CommandCase):
     def prepare(self):
         super().prepare()
-        call("retire", "r", "--root", self.sandbox.root)
+        call("retire", "r", "--yes", "--root", self.sandbox.root)
 
     def command(self):
         return "revive", "r", "--root", self.sandbox.root
@@ -292,7 +292,7 @@ class Ingest(CommandCase):
 
 class Retain(CommandCase):
     def command(self):
-        return "retain", "r", "--max-age", "30d", "--root", self.sandbox.root
+        return "retain", "r", "--max-age", "30d", "--yes", "--root", self.sandbox.root
 
     def expected_rows(self):
         return PUBLISHED[: ROWS // 2]
@@ -315,7 +315,7 @@ class AdvanceRetentionFloor(CommandCase):
         super().prepare()
         call(*Migrate.command(self))
         self.load(self.more)
-        call("retain", "r", "--max-age", "500ms", "--root", self.sandbox.root)
+        call("retain", "r", "--max-age", "500ms", "--yes", "--root", self.sandbox.root)
         time.sleep(0.7)
 
     def command(self):

@@ -98,7 +98,7 @@ async def full_lifecycle(scratch, step):
     new = await publish(server, [{"id": 61}, {"id": 62}])
     check(new == [61, 62], f"new offsets {new}")
     await server.stop()
-    call("retire", "r", "--root", root, step=step)
+    call("retire", "r", "--yes", "--root", root, step=step)
     want += list(zip(new, (61, 62)))
     check(await snapshot() == want, "the bucket after the end")
     shutil.rmtree(root)
@@ -163,7 +163,7 @@ async def restore_twice(scratch):
     call("flush", "r", "--root", roots[0])
     offsets = []
     for root in roots[1:]:
-        call("restore", "r", "--published", f"{prefix}/pre", "--take-over", "--root", root)
+        call("restore", "r", "--published", f"{prefix}/pre", "--take-over", "--yes", "--root", root)
         server = serve(BROKER, root, A)
         await server.start()
         offsets += await publish(server, [{"id": 100 + len(offsets), "price": 0.5}])
@@ -268,11 +268,11 @@ async def interrupted_retirement(scratch):
         await server.start()
         new = await publish(server, [{"id": i, "price": 0.5} for i in range(3)])
         await server.stop()
-        code, _ = run_to_failpoint(step, "retire", "r", "--root", root)
+        code, _ = run_to_failpoint(step, "retire", "r", "--yes", "--root", root)
         if code == 0:
             check(step > 3, f"there are {step - 1} steps")
             return
-        call("retire", "r", "--root", root)
+        call("retire", "r", "--yes", "--root", root)
         shutil.rmtree(root)
         call("restore", "r", "--published", published, "--revive", "--root", root)
         server = serve(BROKER, root, A, published=published)

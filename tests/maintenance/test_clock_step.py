@@ -25,7 +25,7 @@ class ClockStepTests(AsyncCase):
             until(lambda: "the system clock stepped forward" in broker.log(), "the step was not logged")
             self.assertAlmostEqual(broker.metrics()["streamcast_clock_ahead_seconds"], 365 * 86_400, delta=60)
             # Setting a retention period makes the next cleanup pass apply it.
-            retain = command(broker, "retain", "t", "--max-age", "30d")
+            retain = command(broker, "retain", "t", "--max-age", "30d", "--yes")
             self.assertEqual(retain.returncode, 0, retain.stderr)
             await broker.publish(2, 4)
             await broker.wait_for_end_offset("published", 7)

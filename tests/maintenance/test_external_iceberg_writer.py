@@ -140,11 +140,11 @@ class ExternalWriterTests(AsyncCase):
             with changed(broker) as table:
                 newest = table.current_snapshot()
                 table.manage_snapshots().rollback_to_snapshot(newest.parent_snapshot_id).commit()
-            short = command(broker, "restore", "t", "--take-over", "--published", f"file://{broker.root}", root=broker.home / "short")
+            short = command(broker, "restore", "t", "--take-over", "--yes", "--published", f"file://{broker.root}", root=broker.home / "short")
             self.assertIn("has 2 rows", short.stdout)
             with changed(broker) as table:
                 table.manage_snapshots().set_current_snapshot(newest.snapshot_id).commit()
-            whole = command(broker, "restore", "t", "--take-over", "--published", f"file://{broker.root}", root=broker.home / "whole")
+            whole = command(broker, "restore", "t", "--take-over", "--yes", "--published", f"file://{broker.root}", root=broker.home / "whole")
             self.assertIn("has 4 rows", whole.stdout)
             self.assertNotIn("rolled back", whole.stderr)
             self.assertRegex(short.stderr, f"rolled back.*{newest.snapshot_id}")

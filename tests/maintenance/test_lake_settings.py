@@ -64,4 +64,4 @@ class LakeSettingsTests(AsyncCase):
             buffer.unlink()
             buffer.write_text("no database")
             self.assertIn("cannot be checked for unpublished rows", restore().stderr)
-            self.assertEqual(restore("--ignore-replica").returncode, 0)
+            self.assertEqual(restore("--ignore-replica", "--yes").returncode, 0)

@@ -33,7 +33,7 @@ def restore_three_rows(broker: LakeBroker) -> None:
     broker.stop()
     for database in broker.root.glob("*.db*"):
         database.unlink()
-    call("restore", "t", "--take-over", "--published", broker.root.as_uri(), "--config", broker.config)
+    call("restore", "t", "--take-over", "--yes", "--published", broker.root.as_uri(), "--config", broker.config)
     broker.start()
 
 
@@ -91,11 +91,11 @@ class OfflineCommandTests(unittest.TestCase):
             before = below(root)
             self.assertIn("2001", call("retain", "t", "--max-age", "1ms", "--dry-run", "--root", root))
             self.assertEqual((below(root), show()["retention_us"]), (before, None))
-            call("retain", "t", "--max-age", "30d", "--root", root)
+            call("retain", "t", "--max-age", "30d", "--yes", "--root", root)
             self.assertEqual(show()["retention_us"], 30 * 86_400 * 1_000_000)
             call("retain", "t", "--max-age", "none", "--root", root)
             self.assertIsNone(show()["retention_us"])
-            call("retain", "t", "--max-age", "1ms", "--root", root)
+            call("retain", "t", "--max-age", "1ms", "--yes", "--root", root)
             call("maintain", "--root", root)
             self.assertIn("rows below offset 2001 have already expired", on_a_terminal("retain", "t", "--max-age", "none", "--root", root))
 
@@ -104,7 +104,7 @@ class OfflineCommandTests(unittest.TestCase):
             asyncio.run(broker.publish(0, 10))
             broker.stop()
             maintain = lambda *more: call("maintain", "--root", broker.root, *more)  # noqa: E731
-            call("retain", "t", "--max-age", "1ms", "--root", broker.root)
+            call("retain", "t", "--max-age", "1ms", "--yes", "--root", broker.root)
             self.assertIn("rows below offset 11 are expired", maintain())
             broker.start()
             asyncio.run(broker.publish(10, 5))
@@ -137,7 +137,7 @@ class OfflineCommandTests(unittest.TestCase):
             restore_three_rows(broker)
             self.assertEqual(asyncio.run(ends(uri)), (4 + 2**40, (4, 4 + 2**40)))
             broker.stop()
-            call("retire", "t", "--config", broker.config)
+            call("retire", "t", "--yes", "--config", broker.config)
             broker.start()
             self.assertEqual(asyncio.run(ends(uri)), (4, (4, 4)))
             self.assertEqual(asyncio.run(latest(uri, broker.root / "t/t.metadata.json")), 4)
@@ -160,7 +160,7 @@ class OfflineCommandTests(unittest.TestCase):
         with LakeBroker() as broker:
             asyncio.run(broker.publish(0, 3))
             broker.stop()
-            for args in ("retain", "t", "--max-age", "1ms"), ("maintain",), ("retain", "t", "--max-age", "30d"):
+            for args in ("retain", "t", "--max-age", "1ms", "--yes"), ("maintain",), ("retain", "t", "--max-age", "30d", "--yes"):
                 call(*args, "--config", broker.config)
             broker.config.write_text(broker.config.read_text().replace('"unbounded"', "1"))
             broker.start()

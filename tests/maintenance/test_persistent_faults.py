@@ -59,7 +59,8 @@ class PersistentFaultTests(AsyncCase):
             for key, value in ("litelink.issued_through", last), ("litelink.retired", {"through": last, "at": ""}):
                 with self.subTest(key):
                     version.write_text(json.dumps(table | {"properties": table["properties"] | {key: json.dumps(value)}}))
-                    self.assertIn("[stream_offsets_exhausted]", command(broker, "restore", "t", "--take-over", "--published", f"file://{mount}").stderr)
+                    refused = command(broker, "restore", "t", "--take-over", "--yes", "--published", f"file://{mount}")
+                    self.assertIn("[stream_offsets_exhausted]", refused.stderr)
 
     async def test_first_start_after_table_only_restore_requires_table_disk(self):
         mount = Path(self.enterContext(tempfile.TemporaryDirectory()))

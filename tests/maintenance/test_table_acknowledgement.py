@@ -80,7 +80,7 @@ class TableAcknowledgementTests(AsyncCase):
         """Deletes the data root, restores the stream from `published` and returns the row ids."""
         broker.kill()
         shutil.rmtree(broker.root)
-        command = [BINARY, "restore", "t", "--take-over", "--published", published, "--config", broker.config]
+        command = [BINARY, "restore", "t", "--take-over", "--yes", "--published", published, "--config", broker.config]
         done = subprocess.run(command, env=broker.env, capture_output=True, text=True, timeout=TIMEOUT_S)
         self.assertEqual(done.returncode, 0, done.stderr)
         broker.start()

@@ -42,7 +42,7 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             await broker.publish(0, 3)
             broker.kill()
             shutil.rmtree(broker.root)
-            self.assertEqual(command(broker, "restore", "t", "--take-over", "--published", "s3://tables/gap").returncode, 0)
+            self.assertEqual(command(broker, "restore", "t", "--take-over", "--yes", "--published", "s3://tables/gap").returncode, 0)
             self.proxy.fail("deny")
             broker.start()
             broker.stop()
@@ -72,7 +72,7 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
         with LakeBroker(head=s3_head(self.proxy.endpoint), stream='published = "s3://tables/floor"', env=s3_env()) as broker:
             await broker.publish(0, 3)
             broker.stop()
-            self.assertEqual(command(broker, "retain", "t", "--max-age", "1ms").returncode, 0)
+            self.assertEqual(command(broker, "retain", "t", "--max-age", "1ms", "--yes").returncode, 0)
             self.proxy.fail("deny", method="PUT", path="/t.metadata/")
             command(broker, "maintain")
             self.assertTrue(self.proxy.struck)
@@ -209,7 +209,7 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             self.assertEqual(command(broker, "flush", "t", "--evict").returncode, 0)
             (key,) = self.store.keys("tables", "lost/t/t/data/")
             self.store.client().delete_object(Bucket="tables", Key=key)
-            report = command(broker, "retire", "t")
+            report = command(broker, "retire", "t", "--yes")
             self.assertEqual(report.returncode, 0, report.stderr)
             self.assertRegex(report.stderr, f"missing or truncated.*{key}.* files=1 rows=3")
             # A new stream must not adopt the table, even if the stream metadata is missing.

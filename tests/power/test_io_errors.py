@@ -80,7 +80,7 @@ class IoErrorTests(unittest.TestCase):
             self.assertEqual(call(broker, "DELETE", "/v1/streams/t", None), 202)
             broker.kill()
             (broker.root / ".deleted").unlink()
-            restore = BINARY, "restore", "t", "--take-over", "--published", f"file://{broker.root}", "--root", broker.home / "heir"
+            restore = BINARY, "restore", "t", "--take-over", "--yes", "--published", f"file://{broker.root}", "--root", broker.home / "heir"
             subprocess.run(restore, capture_output=True, timeout=TIMEOUT_S, check=True)
             table = broker.root / "t/t/published/t"
             self.assertTrue(table.exists())

@@ -74,7 +74,7 @@ class CommandSyncTests(SyncTraceCase):
             on_stream("restore", "--published", prefix)
             self.assertTrue(list(self.root.rglob("data/*/*.parquet")), "no Parquet file was downloaded")
         on_stream("migrate", "--schema", self.file("b", json.dumps(OTHER)))
-        on_stream("retain", "--max-age", "1ms")
+        on_stream("retain", "--max-age", "1ms", "--yes")
         on_stream("maintain")
         hint = self.root / "r/r.metadata/version-hint.text"
         metadata = hint.with_name(hint.read_text().strip())
@@ -83,7 +83,7 @@ class CommandSyncTests(SyncTraceCase):
         metadata.write_text(json.dumps(found))
         on_stream("maintain")
         self.assertEqual(list(self.top.rglob("data/*/*.parquet")), [])
-        on_stream("retire")
+        on_stream("retire", "--yes")
         on_stream("revive")
 
     def test_lifecycle_commands_sync_in_order_with_tables_on_disk(self):
@@ -168,11 +168,12 @@ class FailedFsyncTests(SyncTraceCase):
 
     def test_retain_reports_change_in_force_despite_failed_fsync(self):
         self.loaded()
-        self.assertIn("[change_partially_applied]", self.stderr_of(*self.failing(self.root / "r"), *self.on_stream("retain", "--max-age", "1s")))
+        retain = self.on_stream("retain", "--max-age", "1s", "--yes")
+        self.assertIn("[change_partially_applied]", self.stderr_of(*self.failing(self.root / "r"), *retain))
 
     def test_retried_retain_syncs_stream_metadata_again(self):
         self.loaded()
-        versions, retain = self.root / "r/r.metadata", self.on_stream("retain", "--max-age", "1h")
+        versions, retain = self.root / "r/r.metadata", self.on_stream("retain", "--max-age", "1h", "--yes")
         self.stderr_of(*self.failing(versions, 2), *retain)
         self.assertIn(f"<{versions}>", self.synced(*retain))
         unseen = "strace", "-f", "-P", versions, "-e", "trace=statx,fsync", "-e", "inject=statx:error=EIO:when=1"

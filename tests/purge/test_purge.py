@@ -132,7 +132,8 @@ class EndToEndPurgeTests(AsyncCase):
 
     def restore(self, broker: LakeBroker, left: list[int]) -> None:
         root = broker.home / "fresh"
-        command = [served.BINARY, "restore", "t", "--take-over", "--published", "s3://tables/pre", "--root", root, "--config", broker.config]
+        take_over = "--take-over", "--yes", "--published", "s3://tables/pre"
+        command = [served.BINARY, "restore", "t", *take_over, "--root", root, "--config", broker.config]
         done = served.subprocess.run(list(map(str, command)), capture_output=True, text=True, env=broker.env, timeout=60)
         self.assertEqual(done.returncode, 0, done.stderr)
         broker.config.write_text(broker.config.read_text().replace('root = "root"', 'root = "fresh"'))
@@ -269,7 +270,7 @@ class MultiLogPurgeTests(unittest.TestCase):
         self.assertEqual(self.in_tables(), [[1, 2, 3, 4, 5], [6, 7, 8]])
         self.broker.root = self.broker.home / "fresh"
         self.broker.config.write_text(self.broker.config.read_text().replace('root = "root"', 'root = "fresh"'))
-        offline(self.broker, "restore", "t", "--take-over", "--published", f"file://{self.tables}")
+        offline(self.broker, "restore", "t", "--take-over", "--yes", "--published", f"file://{self.tables}")
         self.broker.start()
         until(self.purged, "the erasure was not purged")
         self.assertEqual(self.in_tables(), [[2, 3, 4, 5], [6, 7]])
@@ -306,7 +307,7 @@ class PurgeCrashTests(AsyncCase):
                     api.erase("t", where={"id": [0, 1]})
                     broker.stop()
                 status = broker.process.wait(served.TIMEOUT_S)
-                done = served.subprocess.run([served.BINARY, "retire", "t", "--config", broker.config], capture_output=True, text=True)
+                done = served.subprocess.run([served.BINARY, "retire", "t", "--yes", "--config", broker.config], capture_output=True, text=True)
                 self.assertEqual(done.returncode, 0, f"step {step}: {done.stderr}")
                 if status != -signal.SIGKILL:
                     self.assertEqual((status, step > 3), (0, True))
@@ -444,7 +445,7 @@ class FailingBucketTests(SharedBucketMixin, unittest.TestCase):
             (("revive", "t"), 2), (("flush", "t"), 0), (("maintain",), 0), (("ingest", "t", str(self.broker.home / "rows.ndjson")), 0),
         ):
             with self.subTest(args[0]):
-                self.offline("retire", "t")
+                self.offline("retire", "t", "--yes")
                 self.proxy.fail("deny", method="PUT", path=r"t\.metadata/\d")
                 self.offline("revive", "t", status=4)
                 self.proxy.heal()

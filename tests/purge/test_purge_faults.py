@@ -78,7 +78,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
     async def test_purge_waits_for_files_partly_deleted_by_retention(self):
         self.broker.stop()
         time.sleep(1)
-        self.assert_succeeds(self.broker, "retain", "t", "--max-age", "1s")
+        self.assert_succeeds(self.broker, "retain", "t", "--max-age", "1s", "--yes")
         self.assert_succeeds(self.broker, "maintain", "t")
         with self.document() as metadata:
             metadata["pending"]["at"] -= 3_700_000_000
@@ -176,7 +176,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.broker.kill()
         self.proxy.heal()
         shutil.rmtree(self.broker.root)
-        restore = "restore", "t", "--take-over", "--published", f"s3://tables/{self.bucket_prefix}"
+        restore = "restore", "t", "--take-over", "--yes", "--published", f"s3://tables/{self.bucket_prefix}"
         self.proxy.fail("unrouted", "GET", "holes.json", times=1)
         self.assert_refused(self.broker, *restore, reason="404 page not found")
         self.assert_succeeds(self.broker, *restore)

@@ -52,8 +52,8 @@ class Contents(BackupCase):
             await send(broker, "p", 1, rows(1, 3))
             await broker.publish("old", rows(1, 2))
             broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
-            broker.tool("retire", "old")
-            broker.tool("retain", "r", "--max-age", "30d")
+            broker.tool("retire", "old", "--yes")
+            broker.tool("retain", "r", "--max-age", "30d", "--yes")
             await send(broker, "p", 4, rows(4, 2))
             broker.tool("flush", "r")
             with closing(Api(broker.port)) as api:
@@ -116,7 +116,7 @@ class Contents(BackupCase):
             await broker.publish("r", rows(1, 2))
             await broker.stop()
             broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
-            broker.tool("retain", "r", "--max-age", "1ms")
+            broker.tool("retain", "r", "--max-age", "1ms", "--yes")
             broker.tool("maintain", "r")
             broker.tool("retain", "r", "--max-age", "none")
             broker.config["streams"] = []

@@ -48,7 +48,7 @@ class ClosedLogs(AsyncTestCase):
             await broker.start()
             await in_files(broker, rows(3, 2))
             broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
-            broker.tool("retain", "r", "--max-age", "1ms")
+            broker.tool("retain", "r", "--max-age", "1ms", "--yes")
             self.assertIn("rows below offset 3 are expired", broker.tool("maintain", "r"))
             self.assertEqual(await snapshot(broker), [3, 4])
             expire_retention_grace(broker.root)
@@ -90,7 +90,7 @@ class ClosedLogs(AsyncTestCase):
             old, broker.root = broker.root, broker.home / "new"
             shutil.rmtree(old / "r/r.metadata")
             (broker.home / "backup/r/r.metadata").rename(old / "r/r.metadata")
-            broker.tool("restore", "r", "--take-over", "--published", f"file://{old}")
+            broker.tool("restore", "r", "--take-over", "--yes", "--published", f"file://{old}")
             self.assertEqual(await snapshot(broker), [1, 3, 4, 5, 6])
             await erase(4)
             self.assertEqual(table(old / "r/r/published/r").scan().to_arrow()["id"].to_pylist(), [1, 3, 5])

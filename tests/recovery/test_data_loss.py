@@ -59,7 +59,7 @@ class DataLoss(AsyncTestCase):
             self.assertNotIn("which is not in the journal", broker.log_path.read_text())
             await broker.stop()
             shutil.copy(earlier, broker.root)
-            output = subprocess.run([ADAPTER.program(), "accept-loss", "--root", broker.root], capture_output=True, text=True, check=True)
+            output = subprocess.run([ADAPTER.program(), "accept-loss", "--yes", "--root", broker.root], capture_output=True, text=True, check=True)
             self.assertRegex(output.stderr, "notes.* which is not in the journal")
             await broker.start()
             await eventually(lambda: re.search("notes.* which is not in the journal", broker.log_path.read_text()), "the warning was not logged")
@@ -105,8 +105,8 @@ class DataLoss(AsyncTestCase):
                 await broker.start()
             # Not even the format upgrade may commit: its WAL would be applied to the correct database if that were restored.
             self.assertEqual([log.name for log in broker.root.glob("journal.db-wal") if log.stat().st_size], [])
-            self.assertEqual(broker.tool("accept-loss"), f"r: offsets 6 to 9 are lost; next offset {10 + FENCE}\n")
-            self.assertEqual(broker.tool("accept-loss"), "no stream in the journal has lost rows\n")
+            self.assertEqual(broker.tool("accept-loss", "--yes"), f"r: offsets 6 to 9 are lost; next offset {10 + FENCE}\n")
+            self.assertEqual(broker.tool("accept-loss", "--yes"), "no stream in the journal has lost rows\n")
 
             await broker.start()
             self.assertEqual((await broker.metrics())['streamcast_stream_unpublished_rows{stream="r"}'], 0)
@@ -226,7 +226,7 @@ class DataLoss(AsyncTestCase):
             self.assertIn("lake.db was deleted, truncated or replaced", broker.log_path.read_text())
             self.assertIn("help: Restart the broker, which reports any loss", broker.log_path.read_text())
             shutil.rmtree(broker.root)
-            self.assertIn("has 3 rows", broker.tool("restore", "r", "--take-over", "--published", tables))
+            self.assertIn("has 3 rows", broker.tool("restore", "r", "--take-over", "--yes", "--published", tables))
 
     async def test_corrupt_catalog_fails_startup_with_a_remedy(self):
         async with Broker(stream("r", A)) as broker:
@@ -323,7 +323,7 @@ class DataLoss(AsyncTestCase):
             broker.kill()
             (broker.root / "journal.db-wal").unlink()
             shutil.copy(earlier, broker.root)
-            self.assertIn(f"next offset {5 + FENCE}", broker.tool("accept-loss"))
+            self.assertIn(f"next offset {5 + FENCE}", broker.tool("accept-loss", "--yes"))
             shutil.rmtree(broker.root)
             broker.tool("restore", "r", "--published", tables, "--table-only")
             await broker.start()
@@ -352,7 +352,7 @@ class DataLoss(AsyncTestCase):
             await flushed(broker)
             shutil.copy(earlier, broker.root)
 
-            self.assertEqual(broker.tool("accept-loss"), "r: files and stream metadata account for all offsets; next offset 7\n")
+            self.assertEqual(broker.tool("accept-loss", "--yes"), "r: files and stream metadata account for all offsets; next offset 7\n")
             await broker.start()
             self.assertEqual(await kept(broker), [(1, 1), (3, 3), (5, 5), (6, 6)])
 
@@ -368,7 +368,7 @@ class DataLoss(AsyncTestCase):
             for file in broker.home.glob("journal.db*"):
                 shutil.copy(file, broker.root)
             (broker.root / "r/r.metadata/holes.json").unlink()
-            broker.tool("accept-loss")
+            broker.tool("accept-loss", "--yes")
             await broker.start()
             await broker.publish("r", row(9))
             self.assertEqual([number for _, number in await kept(broker)], [1, 3, 9])
@@ -385,7 +385,7 @@ class DataLoss(AsyncTestCase):
                 shutil.copy(file, broker.root)
             with self.assertRaisesRegex(StartFailed, r"\[catalog_ahead_of_journal\]"):
                 await broker.start()
-            self.assertIn(f"next offset {6 + FENCE}", broker.tool("accept-loss"))
+            self.assertIn(f"next offset {6 + FENCE}", broker.tool("accept-loss", "--yes"))
             await broker.start()
 
     async def test_accept_loss_reports_rows_lost_before_an_erasure(self):
@@ -398,7 +398,7 @@ class DataLoss(AsyncTestCase):
             await erase(broker, 2)
             await broker.stop()
             shutil.copy(earlier, broker.root)
-            self.assertEqual(broker.tool("accept-loss"), f"r: offsets 4 to 6 are lost; next offset {8 + FENCE}\n")
+            self.assertEqual(broker.tool("accept-loss", "--yes"), f"r: offsets 4 to 6 are lost; next offset {8 + FENCE}\n")
 
     async def test_accept_loss_refuses_to_discard_rows_that_are_in_the_table(self):
         async with Broker(stream("r", A)) as broker:
@@ -411,7 +411,7 @@ class DataLoss(AsyncTestCase):
             for file in earlier:
                 shutil.copy(file, broker.root)
             with self.assertRaisesRegex(AssertionError, r"rows up to offset 5, but lake.db has none from 4 on \[accept_loss_catalog_behind\]"):
-                broker.tool("accept-loss")
+                broker.tool("accept-loss", "--yes")
 
     async def test_catalog_from_before_a_compaction_is_reported(self):
         async with Broker(stream("r", A)) as broker:

@@ -20,9 +20,9 @@ def load(broker: Broker, number: int) -> None:
 
 
 def drop_the_first_log(broker: Broker) -> None:
-    broker.tool("retain", "r", "--max-age", "1ms")
+    broker.tool("retain", "r", "--max-age", "1ms", "--yes")
     broker.tool("maintain", "r")
-    broker.tool("retain", "r", "--max-age", "1d")
+    broker.tool("retain", "r", "--max-age", "1d", "--yes")
     expire_retention_grace(broker.root)
     broker.tool("maintain", "r")
 
@@ -55,7 +55,7 @@ class MovedDataRoot(AsyncTestCase):
             with self.subTest(verb):
                 broker = await self.with_rows()
                 move_and_link(broker)
-                broker.tool(verb, "r", *{"migrate": ["--schema", schema_file(broker, WIDER)], "flush": ["--evict"]}.get(verb, []))
+                broker.tool(verb, "r", *{"migrate": ["--schema", schema_file(broker, WIDER)], "retire": ["--yes"], "flush": ["--evict"]}[verb])
                 broker.tool("maintain")
                 self.assertEqual(execute(broker.root / "lake.db", "SELECT uri FROM trash"), [])
                 self.assertEqual(published(broker), [1, 2, 3])
@@ -84,9 +84,9 @@ class MovedDataRoot(AsyncTestCase):
                 # Simulate mounting the new disk at the old path.
                 broker.root.unlink()
                 (broker.home / "disk").rename(broker.root)
-                broker.tool("retain", "r", "--max-age", "1ms")
+                broker.tool("retain", "r", "--max-age", "1ms", "--yes")
                 broker.tool("maintain", "r")
-                broker.tool("retain", "r", "--max-age", "1d")
+                broker.tool("retain", "r", "--max-age", "1d", "--yes")
                 load(broker, 4)
                 expire_retention_grace(broker.root)
                 broker.tool("maintain", "r")
@@ -97,7 +97,7 @@ class MovedDataRoot(AsyncTestCase):
         """Retires a stream, revives it in a second data root and drops its first log. Returns the broker and both roots."""
         broker = await self.with_rows()
         former, new_owner = broker.root, broker.home / "new"
-        broker.tool("retire", "r")
+        broker.tool("retire", "r", "--yes")
         broker.root = new_owner
         broker.tool("restore", "r", "--published", f"file://{former}", "--revive")
         drop_the_first_log(broker)
@@ -146,7 +146,7 @@ class MovedDataRoot(AsyncTestCase):
         broker.root = new_owner
         broker.tool("restore", "r", "--published", f"file://{former}")
         broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
-        broker.tool("retain", "r", "--max-age", "1ms")
+        broker.tool("retain", "r", "--max-age", "1ms", "--yes")
         broker.tool("maintain", "r")
         expire_retention_grace(new_owner)
         # Simulate a crash between deleting the table and updating the stream metadata.
@@ -253,7 +253,7 @@ class MovedDataRoot(AsyncTestCase):
         broker.kill()
         (former / ".deleted").unlink()
         broker.root = new_owner
-        broker.tool("restore", "r", "--take-over", "--published", f"file://{former}")
+        broker.tool("restore", "r", "--take-over", "--yes", "--published", f"file://{former}")
         load(broker, 4)
         broker.root = former
         await broker.start()

@@ -50,7 +50,7 @@ async def restore(broker: Broker, *options: str) -> None:
     """Loses the data root, restores `r` into a new one and serves only that stream."""
     shutil.rmtree(broker.root)
     broker.root = broker.root.with_name(broker.root.name + "-next")
-    broker.tool("restore", "r", "--take-over", "--published", f"file://{broker.home}/tables", *options)
+    broker.tool("restore", "r", "--take-over", "--yes", "--published", f"file://{broker.home}/tables", *options)
     broker.config["streams"] = broker.config["streams"][:1]
     await broker.start()
 
@@ -141,7 +141,7 @@ class RestoredPublisherState(AsyncTestCase):
             async with publishing() as broker:
                 await send(broker, "a", 1, rows(1, 2))
                 await broker.stop()
-                broker.tool("retire", "r")
+                broker.tool("retire", "r", "--yes")
                 if is_revived_first:
                     broker.tool("revive", "r")
                 await restore(broker, *([] if is_revived_first else ["--revive"]))

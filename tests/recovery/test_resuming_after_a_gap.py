@@ -31,7 +31,7 @@ class OffsetGapTests(ApiCase):
         broker.kill()
         (broker.root / "journal.db-wal").unlink()
         shutil.copy(earlier, broker.root)
-        broker.tool("accept-loss")
+        broker.tool("accept-loss", "--yes")
         await broker.start()
 
     async def test_inbox_that_missed_no_row_resumes(self):

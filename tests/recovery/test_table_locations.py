@@ -57,7 +57,7 @@ class UnmountedTableDirectory(AsyncTestCase):
             (broker.home / "rows.json").write_text(row(4))
             commands = [
                 (broker.root, "flush", "r"),
-                (broker.root, "retire", "r"),
+                (broker.root, "retire", "r", "--yes"),
                 (broker.root, "migrate", "r", "--schema", schema_file(broker, WIDER)),
                 (broker.root, "ingest", "r", broker.home / "rows.json"),
             ]
@@ -264,7 +264,7 @@ class TableTakeover(AsyncTestCase):
             broker.tool("flush", "r")
             self.restore(broker)
             before = files(broker)
-            for command in ("retire", "r"), ("migrate", "r", "--schema", schema_file(broker, WIDER)):
+            for command in ("retire", "r", "--yes"), ("migrate", "r", "--schema", schema_file(broker, WIDER)):
                 self.assertIn("belongs to", on(broker.root, *command).stderr)
             await broker.start()
             self.assertEqual((await http(broker.port, "POST", "/v1/streams/r/entries", body=b'{"entries":[%s]}' % row(4).encode())).code, 503)
@@ -297,13 +297,13 @@ class TableTakeover(AsyncTestCase):
             await broker.stop()
             broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
             self.restore(broker)
-            self.assertIn("belongs to", on(broker.root, "retain", "r", "--max-age", "1ms").stderr)
+            self.assertIn("belongs to", on(broker.root, "retain", "r", "--max-age", "1ms", "--yes").stderr)
             # Without the metadata copy and the ownership record, the tables themselves still record their owner.
             shutil.rmtree(*broker.home.glob("tables/r/.documents-*"))
             (broker.home / "tables/r/.ownership").unlink()
             tables = lambda: [path for path in files(broker) if "/." not in str(path.relative_to(broker.home))]
             before = tables()
-            self.assertIn("belongs to", on(broker.root, "retain", "r", "--max-age", "1ms").stderr)
+            self.assertIn("belongs to", on(broker.root, "retain", "r", "--max-age", "1ms", "--yes").stderr)
             self.assertEqual(tables(), before)
 
     async def test_retention_in_the_former_root_spares_a_recreated_stream(self):
@@ -311,7 +311,7 @@ class TableTakeover(AsyncTestCase):
             await former.publish("r", rows(1, 3))
             await asyncio.gather(former.stop(), new_owner.stop())
             former.tool("migrate", "r", "--schema", schema_file(former, WIDER))
-            former.tool("retain", "r", "--max-age", "1ms")
+            former.tool("retain", "r", "--max-age", "1ms", "--yes")
             former.tool("maintain", "r")
             new_owner.tool("restore", "r", "--published", f"file://{former.home}/tables")
             declared, former.config["streams"] = former.config["streams"], []
@@ -337,7 +337,7 @@ class TableTakeover(AsyncTestCase):
             # Simulate a network partition of the former broker's machine.
             former.freeze()
             moved = former.root.rename(former.home / "away")
-            new_owner.tool("restore", "r", "--take-over", "--published", f"file://{former.home}/tables")
+            new_owner.tool("restore", "r", "--take-over", "--yes", "--published", f"file://{former.home}/tables")
             await new_owner.start()
             self.assertEqual((await http(new_owner.port, "DELETE", "/v1/streams/r")).code, 202)
             await eventually(lambda: not has_any(new_owner, "r.metadata"), "the deletion did not finish")
@@ -357,7 +357,7 @@ class TableTakeover(AsyncTestCase):
             broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
             self.restore(broker)
             broker.root = broker.home / "new"
-            broker.tool("retain", "r", "--max-age", "1ms")
+            broker.tool("retain", "r", "--max-age", "1ms", "--yes")
             broker.tool("maintain", "r")
             broker.root = broker.home / "newer"
             broker.tool("restore", "r", "--published", f"file://{broker.home}/tables")

@@ -57,7 +57,7 @@ class DeclaredStreams(CliTestCase):
             [plain] = (broker.home / "tables/r").glob(".documents-*/r.metadata.json")
             plain.unlink()
             plain.mkdir()
-            self.assertIn("[change_partially_applied]", await self.offline(broker, "retire", "r", code=4))
+            self.assertIn("[change_partially_applied]", await self.offline(broker, "retire", "r", "--yes", code=4))
             self.assertNotIn("[change_partially_applied]", await self.offline(broker, "revive", "r", code=4))
             plain.rmdir()
             await broker.start()
@@ -102,7 +102,7 @@ class DeclaredStreams(CliTestCase):
             await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
             await broker.stop()
             execute(broker.root / "journal.db", "UPDATE declarations SET definition = '{'")
-            self.assertIn('invalid record of stream "r"', await self.offline(broker, "retire", "r", code=4))
+            self.assertIn('invalid record of stream "r"', await self.offline(broker, "retire", "r", "--yes", code=4))
 
     async def test_ingest_writes_to_the_location_of_the_storage_profile(self):
         broker = Broker(**{"registry.profiles.far.revision": "1"})
@@ -137,7 +137,7 @@ class DeclaredStreams(CliTestCase):
             await self.offline(broker, "create", "g", "--schema", schema_file(broker, A))
             guard = '[registry.history_guards.g]\nstream_id = "x"\nknown_offset = 1\nknown_row = { id = 0 }\n'
             (broker.home / "streamcast.toml").write_text(guard)
-            for args in ("migrate", "g", "--schema", schema_file(broker, WIDER)), ("retire", "g"), ("delete", "g", "--yes"):
+            for args in ("migrate", "g", "--schema", schema_file(broker, WIDER)), ("retire", "g", "--yes"), ("delete", "g", "--yes"):
                 self.assertIn("[stream_has_history_guard]", await self.offline(broker, *args, code=2))
 
     async def test_control_api_can_declare_the_settings_a_history_guard_requires(self):
@@ -196,7 +196,7 @@ class DeclaredStreams(CliTestCase):
             broker.tool("flush", "r")
             broker.kill()
             shutil.rmtree(broker.root)
-            await self.offline(broker, "restore", "r", "--take-over", "--published", tables)
+            await self.offline(broker, "restore", "r", "--take-over", "--yes", "--published", tables)
             known = {"registry.history_guards.r.stream_id": stream_id, "registry.history_guards.r.known_row.price": 0.5}
             broker.adapter.settings = unguarded | GUARD | known
             await broker.start()
@@ -239,7 +239,7 @@ class DeclaredStreams(CliTestCase):
             await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
             await broker.publish("r", row(0))
             await broker.stop()
-            await self.offline(broker, "retain", "r", "--max-age", "1ms")
+            await self.offline(broker, "retain", "r", "--max-age", "1ms", "--yes")
             broker.adapter.settings = GUARD
             await broker.start()
             await broker.stop()
@@ -354,7 +354,7 @@ class DeclaredStreams(CliTestCase):
                     await asyncio.sleep(0.05)
             await broker.stop()
             shutil.copytree(broker.home / "backup/r", broker.root / "r")
-            await self.offline(broker, "restore", "r", "--take-over", "--published", f"file://{broker.home}/backup")
+            await self.offline(broker, "restore", "r", "--take-over", "--yes", "--published", f"file://{broker.home}/backup")
             await broker.start()
             await self.control(broker, "create", "r", "--schema", schema_file(broker, A), "--open-existing")
             self.assertIn("stream_is_declared", (await http(broker.port, "DELETE", by_id)).text)

@@ -62,7 +62,7 @@ class UnfinishedOperations(CliTestCase):
         async def retire(broker: Broker, steps: str, code: int) -> str:
             await broker.publish("r", row(0))
             await broker.stop()
-            process = await self.begin("retire", "--root", broker.root, "r", prefix=["env", f"STREAMCAST_STEPS={steps}"])
+            process = await self.begin("retire", "--root", broker.root, "r", "--yes", prefix=["env", f"STREAMCAST_STEPS={steps}"])
             _, stderr = await process.communicate()
             self.assertEqual(process.returncode, code, stderr)
             return stderr.decode()

@@ -376,7 +376,7 @@ class TableTakeoverTests(FollowerCase):
         outside = self.node(None, lake="")
         outside.streams = ""
         await outside.start()
-        outside.tool("restore", "moved", "--published", f"{self.url}/tables", "--take-over")
+        outside.tool("restore", "moved", "--published", f"{self.url}/tables", "--take-over", "--yes")
         self.assertEqual(await leader.stop(), 0)
         await self.wait_for_leadership(follower)
         for number in 1, 2:

@@ -28,7 +28,7 @@ class SettingsTests(GroupCase):
         self.assertIn("concurrent conditional writes have one winner", node.run("doctor").stdout)
         self.assertIn("replication_local_table", node.run("create", "local", "--published", f"file://{node.home}/tables").stderr)
         self.assertEqual(await node.stop(), 0)
-        for command in ["create", "other"], ["retire", "r", "--yes"], ["maintain"], ["accept-loss"]:
+        for command in ["create", "other"], ["retire", "r", "--yes"], ["maintain"], ["accept-loss", "--yes"]:
             self.assertIn("data_root_replicated", node.run(*command).stderr, command)
         self.assertEqual([json.loads(line)["name"] for line in node.tool("streams", "--json").splitlines()], ["r"])
         node.mode = None

@@ -129,9 +129,10 @@ class LocalTableSafeguardTests(TwoBrokerCase):
             hint = broker.table() / "metadata/version-hint.text"
             for text in "", hint.read_text()[:20], "00000-expired":
                 hint.write_text(text)
-                self.assertRegex(command(broker, "retire", "t").stderr, r"(?s)version-hint.text: .*\[version_hint_corrupt\].*Delete the file")
+                refused = command(broker, "retire", "t", "--yes")
+                self.assertRegex(refused.stderr, r"(?s)version-hint.text: .*\[version_hint_corrupt\].*Delete the file")
             hint.unlink()
-            self.assert_succeeds(broker, "retire", "t")
+            self.assert_succeeds(broker, "retire", "t", "--yes")
             self.assertEqual(broker.published(), [1, 2, 3])
 
 
@@ -148,7 +149,7 @@ class ExternalTableSafeguardMixin:
                 undeclare(new_owner)
                 former.start()
                 with former.unreachable(former.root / "t/t.metadata", *self.lockable_tables()):
-                    self.assert_succeeds(new_owner, "restore", "t", "--take-over", "--published", self.published)
+                    self.assert_succeeds(new_owner, "restore", "t", "--take-over", "--yes", "--published", self.published)
                     new_owner.start()
                     delete(new_owner, "t")
                     new_owner.stop()
@@ -181,7 +182,7 @@ class ExternalTableSafeguardMixin:
         with self.served() as broker:
             await self.record_erasure_in_replica(broker, True)
             shutil.rmtree(broker.root)
-            self.assert_succeeds(broker, "restore", "t", "--take-over", "--published", self.published)
+            self.assert_succeeds(broker, "restore", "t", "--take-over", "--yes", "--published", self.published)
             broker.start()
             with closing(Api(broker.port)) as api:
                 self.assertEqual(api.get("/v1/streams/t").json["entryCount"], 2)

@@ -23,7 +23,7 @@ class TombstoneTests(CommandCase):
         new_owner = LakeBroker()
         self.addCleanup(new_owner.__exit__, None)
         undeclare(new_owner)
-        self.assert_succeeds(new_owner, "restore", "t", "--published", f"file://{published}", "--take-over")
+        self.assert_succeeds(new_owner, "restore", "t", "--published", f"file://{published}", "--take-over", "--yes")
         return new_owner
 
     def deleted(self, broker: LakeBroker) -> None:
@@ -50,6 +50,6 @@ class TombstoneTests(CommandCase):
         shutil.copy(earlier, self.former.root)
         self.deleted(self.restored(self.tables))
         left = sorted(self.tables.rglob("*"))
-        self.assert_succeeds(self.former, "accept-loss")
+        self.assert_succeeds(self.former, "accept-loss", "--yes")
         self.former.start()
         self.assertEqual(sorted(self.tables.rglob("*")), left)

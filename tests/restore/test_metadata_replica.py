@@ -67,8 +67,8 @@ class MetadataReplicaMixin:
         with self.served() as broker:
             await broker.publish(0, 3)
             broker.stop()
-            self.assert_succeeds(broker, "retain", "t", "--max-age", "1h")
-            self.assert_succeeds(broker, "retire", "t")
+            self.assert_succeeds(broker, "retain", "t", "--max-age", "1h", "--yes")
+            self.assert_succeeds(broker, "retire", "t", "--yes")
             copy_root(broker.root, broker.home / "backup")
             self.assert_succeeds(broker, "retain", "t", "--max-age", "none")
             restore_backup(broker)
@@ -83,7 +83,7 @@ class MetadataReplicaMixin:
             broker.stop()
             shutil.copy(broker.root / "journal.ends", broker.home / "backup")
             restore_backup(broker)
-            self.assert_refused(broker, "accept-loss")
+            self.assert_refused(broker, "accept-loss", "--yes")
 
     async def test_backup_that_lacks_unpurged_erasure_is_refused(self):
         with self.served() as broker:
@@ -105,7 +105,7 @@ class MetadataReplicaMixin:
             with self.subTest(was=was), self.served() as broker:
                 self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": was}), 200)
                 await publish_and_back_up(broker)
-                self.assert_succeeds(broker, "retain", "t", "--max-age", f"{now}s" if now else "none")
+                self.assert_succeeds(broker, "retain", "t", "--max-age", f"{now}s" if now else "none", "--yes")
                 restore_backup(broker)
                 broker.start()
                 with closing(Api(broker.port)) as api:
@@ -178,7 +178,7 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
     async def test_lost_metadata_of_retired_stream_is_recovered_after_erasure(self):
         with self.served() as broker:
             await publish_and_back_up(broker)
-            self.assert_succeeds(broker, "retire", "t")
+            self.assert_succeeds(broker, "retire", "t", "--yes")
             broker.start()
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
             broker.stop()
@@ -231,7 +231,7 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
         with self.served() as broker:
             await broker.publish(0, 1)
             broker.stop()
-            self.assert_succeeds(broker, "retire", "t")
+            self.assert_succeeds(broker, "retire", "t", "--yes")
             with tempfile.TemporaryDirectory() as scratch_dir:
                 for kept in broker.root, self.copy():
                     shutil.copytree(kept, Path(scratch_dir, kept.name))
@@ -255,7 +255,7 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
             shutil.rmtree(copy)
             copy.write_text("in the way")
             # This includes retiring an empty log: the log stays live after the failure and would publish to that table.
-            self.assert_refused(broker, "retire", "t", reason=copy.name)
+            self.assert_refused(broker, "retire", "t", "--yes", reason=copy.name)
             broker.start()
             await broker.publish(0, 1)
             broker.kill()

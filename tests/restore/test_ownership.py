@@ -48,7 +48,7 @@ class ExternalRecordMixin:
                 await attached.recv()
                 self.assert_refused(successor, *restore, reason="[stream_not_released]")
                 self.assertEqual(self.record()["epoch"], 1)
-                self.assert_succeeds(successor, *restore, "--take-over")
+                self.assert_succeeds(successor, *restore, "--take-over", "--yes")
                 wait_until_fenced(former)
                 await attached.send('{"id": 3}')
                 self.assertNotIn("ok", json.loads(await attached.recv()))
@@ -114,7 +114,7 @@ class ExternalRecordMixin:
             copy = self.successor()
             (broker.home / "backup").rename(copy.root)
             self.assert_refused(copy, "serve", reason="[stream_not_released]")
-            self.assert_succeeds(copy, "accept-loss")
+            self.assert_succeeds(copy, "accept-loss", "--yes")
             copy.start()
             [offset] = insert(copy)
             self.assertGreater(offset, 4 + GAP)
@@ -162,7 +162,7 @@ class DirectoryRecordTests(ExternalRecordMixin, CommandCase):
             shutil.copytree(self.tables, broker.home / "tables")
             before = contents(self.tables)
             for source in "backup", "tables":
-                restore = "restore", "t", "--take-over", "--published", f"file://{broker.home / source}"
+                restore = "restore", "t", "--take-over", "--yes", "--published", f"file://{broker.home / source}"
                 self.assert_refused(broker, *restore, root=broker.home / "drill", reason="[restore_table_elsewhere]")
             self.assertEqual(contents(self.tables), before)
 
@@ -275,7 +275,7 @@ class TablesInDataRootTests(CommandCase):
         with LakeBroker() as broker:
             await publish_and_back_up(broker)
             before = contents(broker.root)
-            restore = "restore", "t", "--take-over", "--published", f"file://{broker.home}/backup"
+            restore = "restore", "t", "--take-over", "--yes", "--published", f"file://{broker.home}/backup"
             self.assert_refused(broker, *restore, root=broker.home / "drill", reason="[restore_table_elsewhere]")
             self.assertEqual(contents(broker.root), before)
 
@@ -288,7 +288,7 @@ class TablesInDataRootTests(CommandCase):
                 restore, new = ("restore", "t", "--published", f"file://{broker.root}"), broker.home / "new"
                 if not is_graceful:
                     self.assert_refused(broker, *restore, root=new, reason="[stream_not_released]")
-                    restore += ("--take-over",)
+                    restore += ("--take-over", "--yes")
                 self.assertIn(f"next offset {4 + GAP * (not is_graceful)}\n", command(broker, *restore, root=new).stdout)
                 broker.start()
                 wait_until_fenced(broker)

@@ -18,7 +18,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
     async def asyncSetUp(self):
         """`former` has published three rows. `former` and `rival` reach the bucket through `proxy`; `new_owner` reaches it directly."""
         await super().asyncSetUp()
-        self.restore = "restore", "t", "--take-over", "--published", f"s3://tables/{self.bucket_prefix}"
+        self.restore = "restore", "t", "--take-over", "--yes", "--published", f"s3://tables/{self.bucket_prefix}"
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
         self.former = self.enterContext(LakeBroker(head=s3_head(self.proxy.endpoint), stream=f'published = "{self.restore[-1]}"', env=s3_env()))
         await self.former.publish(0, 3)
@@ -59,7 +59,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         await broker.publish(9, 1)
         broker.stop()
         self.assert_succeeds(broker, "flush", "t", "--evict")
-        self.assert_succeeds(broker, "retain", "t", "--max-age", "90d")
+        self.assert_succeeds(broker, "retain", "t", "--max-age", "90d", "--yes")
         self.assertEqual(json.loads(self.objects("t.metadata.json").popitem()[1])["owner"]["data_root"], str(broker.root))
 
     async def test_deletion_keeps_concurrently_restored_table(self):
@@ -77,7 +77,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         await self.assert_can_publish(self.new_owner)
 
     async def test_retire_keeps_concurrently_restored_metadata(self):
-        with self.delayed_request(HINT, lambda: command(self.former, "retire", "t")) as retired:
+        with self.delayed_request(HINT, lambda: command(self.former, "retire", "t", "--yes")) as retired:
             self.assertEqual(self.restored().returncode, 0)
         self.assertNotEqual(retired.result().returncode, 0)
         await self.assert_can_publish(self.new_owner)
@@ -153,7 +153,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         self.assertEqual(self.objects(), {})
 
     async def test_deletion_yields_to_concurrent_reviving_restore(self):
-        self.assert_succeeds(self.former, "retire", "t")
+        self.assert_succeeds(self.former, "retire", "t", "--yes")
         with self.delayed_request("/t/t" + TABLE_VERSION, lambda: command(self.rival, *self.restore, "--revive")) as restored:
             before = self.objects()
             self.former.start()
@@ -164,7 +164,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         await self.assert_can_publish(self.rival)
 
     async def test_offsets_are_not_reused_after_revive_missing_from_bucket_metadata(self):
-        self.assert_succeeds(self.former, "retire", "t")
+        self.assert_succeeds(self.former, "retire", "t", "--yes")
         self.proxy.fail("deny", "PUT", r"t\.metadata/\d")
         # The revive takes effect locally, so this data root would assign offsets from 4 on.
         self.assertEqual(command(self.former, "revive", "t").returncode, 4)
@@ -192,7 +192,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
 
     async def test_table_is_not_marked_retired_before_bucket_metadata_is_updated(self):
         self.migrate_locally_only()
-        self.assert_refused(self.former, "retire", "t", reason="access denied to")
+        self.assert_refused(self.former, "retire", "t", "--yes", reason="access denied to")
         done = self.restored_after_loss()
         self.assertIn("t has 3 rows", done.stdout, done)
         self.assertEqual(list(self.objects("t-v2/")), [])
@@ -208,18 +208,18 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         self.former.kill()
         (self.former.root / "journal.db-wal").unlink()
         shutil.copy(earlier, self.former.root)
-        self.assert_refused(self.former, "accept-loss", reason="access denied to")
+        self.assert_refused(self.former, "accept-loss", "--yes", reason="access denied to")
         self.proxy.heal()
 
     async def test_accept_loss_adds_its_log_to_bucket_metadata(self):
         await self.lose_row_after_local_migration()
-        self.assert_succeeds(self.former, "accept-loss")
+        self.assert_succeeds(self.former, "accept-loss", "--yes")
         self.assertIn("t-v2 has 0 rows", self.restored_after_loss().stdout)
 
     async def test_accept_loss_creates_no_table_for_log_unknown_to_new_owner(self):
         await self.lose_row_after_local_migration()
         self.assert_succeeds(self.new_owner, *self.restore)
-        self.assert_succeeds(self.former, "accept-loss")
+        self.assert_succeeds(self.former, "accept-loss", "--yes")
         # Such a table would conflict with the new owner's next migration.
         self.assertEqual(list(self.objects("t-v2/")), [])
 
@@ -247,7 +247,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
             # After a crash the log would stay live, and an existing table lets rows be published without the metadata.
             self.assertEqual(self.store.keys("tables", f"{self.bucket_prefix}/new/t/t"), [])
         self.proxy.heal()
-        self.assert_succeeds(new, "retire", "t")
+        self.assert_succeeds(new, "retire", "t", "--yes")
         self.assert_succeeds(self.new_owner, "restore", "t", "--published", location, "--revive")
 
     async def test_migration_refuses_to_adopt_nonempty_table(self):
@@ -274,7 +274,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         # Delete the table as the new owner's retention would.
         for key in table():
             self.store.client().delete_object(Bucket="tables", Key=key)
-        self.assert_refused(empty, "retire", "t", reason="belongs to")
+        self.assert_refused(empty, "retire", "t", "--yes", reason="belongs to")
         self.assertEqual(table(), [])
 
     def restored_after_loss(self) -> subprocess.CompletedProcess:
@@ -282,7 +282,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         return command(self.new_owner, *self.restore)
 
     async def test_revive_overtaken_by_deletion_leaves_no_table(self):
-        self.assert_succeeds(self.former, "retire", "t")
+        self.assert_succeeds(self.former, "retire", "t", "--yes")
         with self.delayed_request(RECORD, lambda: command(self.rival, *self.restore, "--revive")) as restored:
             self.former.start()
             delete(self.former, "t")
@@ -290,7 +290,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         self.assertEqual(list(self.objects()), [], restored.result().stderr)
 
     async def test_overtaken_revive_keeps_files_uploaded_by_next_stream(self):
-        self.assert_succeeds(self.former, "retire", "t")
+        self.assert_succeeds(self.former, "retire", "t", "--yes")
         waiting = f"{self.bucket_prefix}/t/t-v2/data/sealed/4-5-00000000.parquet"
         with self.delayed_request(RECORD, lambda: command(self.rival, *self.restore, "--revive")) as restored:
             self.former.start()
@@ -302,7 +302,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
 
     async def test_restored_metadata_version_is_not_pruned_as_oldest(self):
         for days in range(1, 12):
-            self.assert_succeeds(self.former, "retain", "t", "--max-age", f"{days}d")
-        with self.delayed_request("/t.metadata.json$", lambda: command(self.former, "retain", "t", "--max-age", "30d")):
+            self.assert_succeeds(self.former, "retain", "t", "--max-age", f"{days}d", "--yes")
+        with self.delayed_request("/t.metadata.json$", lambda: command(self.former, "retain", "t", "--max-age", "30d", "--yes")):
             self.assertEqual(self.restored().returncode, 0)
         await self.assert_can_publish(self.new_owner)

@@ -125,7 +125,7 @@ class DiskBackupTests(CommandCase):
             await broker.publish(0, 3)
             broker.stop()
             self.assert_succeeds(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "new")
-            self.assert_refused(broker, "retain", "t", "--max-age", "1s", reason="belongs to")
+            self.assert_refused(broker, "retain", "t", "--max-age", "1s", "--yes", reason="belongs to")
             broker.start()
             self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 1}), 503)
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 503)
@@ -135,7 +135,7 @@ class DiskBackupTests(CommandCase):
             broker.start()
             broker.stop()
             self.assert_succeeds(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "third")
-            self.assert_refused(broker, "retain", "t", "--max-age", "1s", root=broker.home / "new", reason="belongs to")
+            self.assert_refused(broker, "retain", "t", "--max-age", "1s", "--yes", root=broker.home / "new", reason="belongs to")
 
     async def test_second_restore_finds_log_started_after_first_restore(self):
         with LakeBroker() as broker:
@@ -157,7 +157,7 @@ class DiskBackupTests(CommandCase):
         with broker:
             await broker.publish(0, 3)
             broker.stop()
-            self.assert_succeeds(broker, "retire", "t")
+            self.assert_succeeds(broker, "retire", "t", "--yes")
             killed_at(broker, "table taken over", "restore", "t", "--revive", "--published", f"file://{tables}", root=broker.home / "new")
             self.assert_refused(broker, "revive", "t", reason="belongs to")
 
@@ -176,7 +176,7 @@ class DiskBackupTests(CommandCase):
             self.assertFalse(is_purged(broker), f"the table has {offsets_of(f'{tables}/t/t')}")
             broker.stop()
             broker.root.rename(broker.home / "away")
-            self.assert_succeeds(broker, "restore", "t", "--take-over", "--published", f"file://{tables}/t")
+            self.assert_succeeds(broker, "restore", "t", "--take-over", "--yes", "--published", f"file://{tables}/t")
             broker.start()
             until(lambda: is_purged(broker), "the erasure was not purged")
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 3])
@@ -190,7 +190,7 @@ class DiskBackupTests(CommandCase):
                 broker.stop()
                 broker.root.rename(broker.home / "backup")
                 new = broker.root if in_place else broker.home / "new"
-                self.assert_succeeds(broker, "restore", "t", "--take-over", "--published", f"file://{tables}/t", root=new)
+                self.assert_succeeds(broker, "restore", "t", "--take-over", "--yes", "--published", f"file://{tables}/t", root=new)
                 if way:
                     self.assert_succeeds(broker, *log_ending_commands(broker)[way], root=new)
                 new.rename(broker.home / "away")
@@ -283,10 +283,10 @@ class DiskBackupTests(CommandCase):
     async def test_retired_stream_with_lost_metadata_can_be_retired_again(self):
         with LakeBroker() as broker:
             await publish_and_back_up(broker)
-            self.assert_succeeds(broker, "retire", "t")
+            self.assert_succeeds(broker, "retire", "t", "--yes")
             shutil.rmtree(broker.root / "t/t.metadata")
             (broker.root / "t/t.metadata.json").unlink()
-            self.assert_succeeds(broker, "retire", "t")
+            self.assert_succeeds(broker, "retire", "t", "--yes")
 
 
 class BucketBackupTests(SharedBucketMixin, CommandCase):
@@ -334,7 +334,7 @@ class BucketBackupTests(SharedBucketMixin, CommandCase):
                 restore_backup(broker)
                 with self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR):
                     broker.start()
-                for args in *log_ending_commands(broker).values(), ("flush", "t"), ("retain", "t", "--max-age", "1d"):
+                for args in *log_ending_commands(broker).values(), ("flush", "t"), ("retain", "t", "--max-age", "1d", "--yes"):
                     self.assert_refused(broker, *args)
                 self.assertEqual(self.hint(way), hint)
 
@@ -375,7 +375,7 @@ class BucketBackupTests(SharedBucketMixin, CommandCase):
             broker.stop()
             before = self.hint("erased"), self.hint("erased", "holes.json"), self.store.keys("tables", "erased/")
             roll_back(broker.home / "backup", broker.root)
-            for args in ("flush", "t"), ("retain", "t", "--max-age", "1s"):
+            for args in ("flush", "t"), ("retain", "t", "--max-age", "1s", "--yes"):
                 self.assert_refused(broker, *args)
             roll_back(broker.home / "backup", broker.root)
             proxy.fail("deny")

@@ -137,9 +137,9 @@ class StaleRootBucketTests(SharedBucketMixin, AsyncCase):
         with LakeBroker(SEAL_ONLY, s3_head(self.store.endpoint), 'published = "s3://tables/elsewhere"', s3_env()) as broker:
             await roll_back_databases(broker)
             (later,) = broker.root.glob("t/t/data/sealed/4-*.parquet")
-            restored = command(broker, "restore", "t", "--take-over", "--published", "s3://tables/elsewhere", root=broker.home / "new")
+            restored = command(broker, "restore", "t", "--take-over", "--yes", "--published", "s3://tables/elsewhere", root=broker.home / "new")
             self.assertEqual(restored.returncode, 0, restored)
-            self.assertIn(f"{later.name} has rows", command(broker, "accept-loss").stderr)
+            self.assertIn(f"{later.name} has rows", command(broker, "accept-loss", "--yes").stderr)
 
     async def test_restore_in_place_replaces_an_empty_stale_stream(self):
         with LakeBroker(head=s3_head(self.store.endpoint), stream='published = "s3://tables/empty"', env=s3_env()) as broker:
@@ -167,7 +167,7 @@ class BackupOverlayTests(AsyncCase):
             shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
             self.assertRaisesRegex(AssertionError, f"{STALE_ROOT_ERROR}: .*{later.name} has offsets up to 4", broker.start)
             new = broker.home / "new"
-            self.assertEqual(command(broker, "restore", "t", "--take-over", "--published", f"file://{broker.root}", root=new).returncode, 0)
+            self.assertEqual(command(broker, "restore", "t", "--take-over", "--yes", "--published", f"file://{broker.root}", root=new).returncode, 0)
             self.assertEqual(command(broker, "flush", "t", root=new).returncode, 0)
             # Once another data root owns the table, its files no longer mark the former data root as stale.
             broker.start()
@@ -191,7 +191,7 @@ class BackupOverlayTests(AsyncCase):
                 shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
                 self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR, broker.start)
                 self.assertIn(STALE_ROOT_ERROR, command(broker, *migrate).stderr)
-                done = command(broker, "restore", "t", "--take-over", "--published", f"file://{broker.root}", root=broker.home / "new")
+                done = command(broker, "restore", "t", "--take-over", "--yes", "--published", f"file://{broker.root}", root=broker.home / "new")
                 self.assertIn(f"t-v2 has {later} rows", done.stdout, done)
 
     async def test_restore_keeps_erasures_of_newer_log(self):
@@ -206,7 +206,7 @@ class BackupOverlayTests(AsyncCase):
             holes = {"streamcast_holes": 1, "stream_id": document(broker)["stream_id"], "holes": [[5, 6, 7], [7, 8, 7]], "erasures": [[7, 1, 1]]}
             (broker.root / "t/t.metadata/holes.json").write_text(json.dumps(holes))
             shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
-            done = command(broker, "restore", "t", "--take-over", "--published", f"file://{broker.root}", root=broker.home / "new")
+            done = command(broker, "restore", "t", "--take-over", "--yes", "--published", f"file://{broker.root}", root=broker.home / "new")
             self.assertIn("t-v2 has 3 rows", done.stdout, done)
             broker.config.write_text(broker.config.read_text().replace('root = "root"', 'root = "new"'))
             broker.start()
@@ -219,9 +219,9 @@ class LostWalTests(AsyncCase):
         with LakeBroker(SEAL_ONLY) as broker:
             await roll_back_databases(broker)
             (later,) = broker.table().glob("data/sealed/4-*.parquet")
-            self.assertIn(f"{later.name} has rows", command(broker, "accept-loss").stderr)
+            self.assertIn(f"{later.name} has rows", command(broker, "accept-loss", "--yes").stderr)
             later.rename(broker.home / later.name)
-            self.assertIn(f"next offset {5 + 2**40}", command(broker, "accept-loss").stdout)
+            self.assertIn(f"next offset {5 + 2**40}", command(broker, "accept-loss", "--yes").stdout)
 
 
 class InterruptedIngestTests(AsyncCase):
@@ -356,7 +356,7 @@ class FormerOwnerTests(AsyncCase):
         with LakeBroker() as broker:
             await broker.publish(0, 3)
             broker.stop()
-            self.assertEqual(command(broker, "retire", "t").returncode, 0)
+            self.assertEqual(command(broker, "retire", "t", "--yes").returncode, 0)
             restore = "restore", "t", "--revive", "--published", f"file://{broker.root}"
             self.assertEqual(command(broker, *restore, root=broker.home / "new").returncode, 0)
             due = broker.root / "t/due.parquet"

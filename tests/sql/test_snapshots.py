@@ -76,7 +76,7 @@ def test_unsealed_rows_are_followed_into_the_files_of_a_finished_log(unsealed_br
     broker = unsealed_broker
     with broker.open_query(WIDE, format="arrow") as connection:
         response = connection.getresponse()
-        broker.output("retire", "t")
+        broker.output("retire", "t", "--yes")
         with closing(sqlite3.connect(f"file:{broker.root}/journal.db?mode=ro", uri=True)) as journal:
             [(number,)] = journal.execute("SELECT id FROM streams WHERE name = 't'").fetchall()
             until(lambda: journal.execute(f"SELECT count(*) FROM batches_{number}").fetchall() == [(0,)], "the journal was not emptied")
@@ -100,7 +100,7 @@ def test_rows_below_the_retention_floor_are_hidden():
         broker.output("flush", "t")
         # The command starts one retention pass, and the next one is a minute later.
         time.sleep(1.1)
-        broker.output("retain", "t", "--max-age", "1s")
+        broker.output("retain", "t", "--max-age", "1s", "--yes")
         until(lambda: broker.rows("SELECT count(*) FROM t") == [[0]], "the rows did not expire")
         assert list(broker.table().glob("data/*/*.parquet"))
 

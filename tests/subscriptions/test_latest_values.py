@@ -156,7 +156,7 @@ class LatestValues(RangeTestCase):
         self.migrate(NOTE | ID)
         self.assertEqual(offsets(self.snapshot()), [1, 2])
         self.insert("both")
-        self.command("retain", "t", "--max-age", "1ms")
+        self.command("retain", "t", "--max-age", "1ms", "--yes")
         until(lambda: offsets(self.download(snapshot="latest")) == [3], "the expired row is in the snapshot")
 
     def test_every_interface_sets_the_key(self):

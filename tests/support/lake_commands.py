@@ -41,7 +41,7 @@ def log_ending_commands(broker: LakeBroker) -> dict[str, tuple]:
     wider = broker.home / "wider.json"
     columns = {"id": {"type": "integer"}} | {name: {"type": ["string", "null"]} for name in ("note", "more")}
     wider.write_text(json.dumps({"type": "object", "required": ["id"], "properties": columns}))
-    return {"migrate": ("migrate", "t", "--schema", wider), "retire": ("retire", "t")}
+    return {"migrate": ("migrate", "t", "--schema", wider), "retire": ("retire", "t", "--yes")}
 
 
 async def publish_and_back_up(broker: LakeBroker) -> None:
@@ -101,7 +101,7 @@ class CommandCase(AsyncCase):
         shutil.rmtree(new_owner.root)
         undeclare(new_owner)
         with former.unreachable(former.root / "t/t.metadata"):
-            self.assert_succeeds(new_owner, "restore", "t", "--published", published, "--take-over")
+            self.assert_succeeds(new_owner, "restore", "t", "--published", published, "--take-over", "--yes")
             new_owner.start()
             delete(new_owner, "t")
             new_owner.stop()

@@ -86,7 +86,7 @@ class TableReaderMixin:
             self.assert_succeeds(broker, *log_ending_commands(broker)["migrate"])
             await takes(3)
             await assert_readers_find(expected_rows(range(1, 7), 0))
-            for args in ("retain", "t", "--max-age", "1ms"), ("maintain",), ("retain", "t", "--max-age", "none"):
+            for args in ("retain", "t", "--max-age", "1ms", "--yes"), ("maintain",), ("retain", "t", "--max-age", "none"):
                 self.assert_succeeds(broker, *args)
             await takes(6)
             await assert_readers_find(expected_rows(range(7, 10), 6))
