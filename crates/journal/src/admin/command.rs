@@ -126,7 +126,8 @@ pub enum Command {
         /// Offset below which all rows are sealed.
         below: i64,
     },
-    /// Deletes a stream's publisher marks in steps, so that every publisher restarts at sequence number 1.
+    /// Deletes a stream's publisher marks in steps, so that every publisher restarts at sequence number 1. No operation
+    /// issues this, but stored replication logs of format 1 can contain it.
     ClearMarks {
         /// The stream whose marks are deleted.
         stream: u32,

@@ -219,7 +219,6 @@ pub(crate) fn apply_metadata(
     let live = &metadata.live_log;
     if let Some(retirement) = &metadata.retirement {
         journal.apply(Command::Evict { stream: record.id, below: retirement.end_offset })?;
-        journal.apply(Command::ClearMarks { stream: record.id })?;
     }
     if record.log == live.name {
         return Ok(());

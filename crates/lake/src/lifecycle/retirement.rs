@@ -8,14 +8,14 @@ use super::delete::check_stream_directory_owner;
 use super::error::LifecycleError;
 use super::{finish_log, reconciliation};
 use crate::metadata::{
-    LiveLogMetadata, MetadataCopyWriteOrder, PublisherFiles, RetiredStreamMetadata, StatisticsManifestUpdate,
-    StreamMetadata, system_schema,
+    LiveLogMetadata, MetadataCopyWriteOrder, RetiredStreamMetadata, StatisticsManifestUpdate, StreamMetadata,
+    system_schema,
 };
 
 /// Retires a stream, so that it accepts no more rows. Idempotent.
 ///
-/// Steps: publish all rows, commit the metadata (the commit point), delete the journal's rows and publisher marks, mark
-/// the table as retired.
+/// Steps: publish all rows, commit the metadata (the commit point), delete the journal's rows, mark the table as
+/// retired.
 ///
 /// # Errors
 /// Fails if the stream does not exist or a step fails.
@@ -52,8 +52,8 @@ pub async fn retire_stream(
     Ok(retirement)
 }
 
-/// Revives a retired stream with a new log that has the same schema and starts where the stream ended. Publisher
-/// sequence numbers restart at 1. Returns the new log.
+/// Revives a retired stream with a new log that has the same schema and starts where the stream ended. Publishers
+/// keep their marks. Returns the new log.
 ///
 /// # Errors
 /// Fails if the stream is missing, not retired or fenced, the new log's location has a table with rows, or the metadata
@@ -86,7 +86,6 @@ pub(crate) async fn revive_stream(
         let layout = finish_log::layout(stream, &metadata.live_log)?;
         finish_log::open_live_table(context.storage, &metadata, &layout).await?;
     }
-    PublisherFiles::of(context.storage.store, &metadata).clear_marks().await?;
     let committed = metadata_store
         .commit(metadata, StatisticsManifestUpdate::Keep, Some(&current), MetadataCopyWriteOrder::DataRootFirst)
         .await?;

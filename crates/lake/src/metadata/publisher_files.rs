@@ -75,6 +75,21 @@ impl<'a> PublisherFiles<'a> {
         )
     }
 
+    /// Finds the state of a stream that a restore revives. If its tables are in a data root, the new log is in another
+    /// one, and the state is still beside the retired log.
+    pub(crate) async fn of_revived(
+        store: &'a ObjectStoreClient,
+        metadata: &'a StreamMetadata,
+    ) -> Result<Self, MetadataError> {
+        let live = Self::of(store, metadata);
+        match metadata.sealed_logs.last().and_then(|log| log.published.as_deref()) {
+            Some(retired) if store.size(&live.state_uri()).await?.is_none() => {
+                Ok(Self::new(store, &metadata.stream, &metadata.stream_id, retired))
+            }
+            _ => Ok(live),
+        }
+    }
+
     fn state_uri(&self) -> String {
         format!("{}/{STATE_FILE}", self.directory)
     }
@@ -156,14 +171,6 @@ impl<'a> PublisherFiles<'a> {
             self.store.delete(&self.state_uri()).await?;
         }
         Ok(self.store.delete_empty_directories(&self.directory).await?)
-    }
-
-    /// Removes the marks before a retired stream is revived, because its sequence numbers restart at 1.
-    pub(crate) async fn clear_marks(&self) -> Result<(), MetadataError> {
-        let stored = self.read().await?;
-        let mut state = stored.state.clone();
-        state.recent.marks.clear();
-        if state == stored.state { Ok(()) } else { self.replace(&stored, &state).await }
     }
 
     /// Reads the state that matches a table whose rows end at `table_end`. `holes` are the stream's known holes.

@@ -229,10 +229,10 @@ pub(crate) async fn restore_stream(
     let counted = discover_purged_holes(context.storage.store, &metadata, &mut recorded.holes).await;
     let mut files = table.files().await?;
     let published_end = files.last().map_or(live.start_offset, |file| file.end);
-    let publisher_files = PublisherFiles::of(context.storage.store, &metadata);
-    if revives {
-        publisher_files.clear_marks().await?;
-    }
+    let publisher_files = match options.revive {
+        true => PublisherFiles::of_revived(context.storage.store, &metadata).await?,
+        false => PublisherFiles::of(context.storage.store, &metadata),
+    };
     let publishers = publisher_files.read_for_restore(published_end, &recorded.holes).await?;
     let (marks, receipts) = (publishers.publisher_count(), publishers.receipts.len() as u64);
     let has_validator = publishers.validator.as_ref().is_some_and(|validator| validator.source.is_some());
