@@ -136,7 +136,17 @@ class RestoredPublisherState(AsyncTestCase):
                 self.assertLess(api.call("DELETE", "/v1/streams/r").status, 300)
             await eventually(lambda: not state.parent.exists(), "the state outlives its stream")
 
-    async def test_revived_stream_has_no_marks(self):
+    async def test_marks_survive_a_revival_from_the_tables_in_another_data_root(self):
+        async with Broker(stream("r", A, exactly_once=True)) as broker:
+            await send(broker, "a", 1, rows(1, 2))
+            await broker.stop()
+            broker.tool("retire", "r", "--yes")
+            former, broker.root = broker.root, broker.home / "next"
+            broker.tool("restore", "r", "--published", f"file://{former}", "--revive")
+            await broker.start()
+            self.assertEqual(await send(broker, "a", 1, rows(1, 3)), {"ok": [None, 2, 3], "dup": 2})
+
+    async def test_revived_stream_keeps_its_marks(self):
         for is_revived_first in (False, True):
             async with publishing() as broker:
                 await send(broker, "a", 1, rows(1, 2))
@@ -145,7 +155,7 @@ class RestoredPublisherState(AsyncTestCase):
                 if is_revived_first:
                     broker.tool("revive", "r")
                 await restore(broker, *([] if is_revived_first else ["--revive"]))
-                self.assertEqual(await mark(broker, "a"), (0, None))
+                self.assertEqual(await mark(broker, "a"), (2, 2))
 
     async def test_old_receipts_move_to_segments_until_they_expire(self):
         async with publishing() as broker:

@@ -30,24 +30,14 @@ class DeclaredStreams(CliTestCase):
         await broker.start()
         self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
 
-    async def test_marks_of_a_retired_stream_are_deleted_in_batches_and_none_survives_revive(self):
+    async def test_marks_survive_the_retirement_and_revival_of_a_declared_stream(self):
         async with Broker(registry={}) as broker:
-            journal = broker.root / "journal.db"
             await self.control(broker, "create", "r", "--schema", schema_file(broker, A), "--exactly-once")
             await self.command("publish", broker.uri("r"), "--publisher", "z", given=lines(1))
+            await self.control(broker, "retire", "r")
             await broker.stop()
-            numbers = "WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 20000)"
-            execute(journal, f"{numbers} INSERT INTO marks SELECT id, 'p' || n, 1, 1, 0, NULL FROM streams, numbers")
-            # The trigger aborts the transaction that deletes the last mark.
-            execute(journal, "CREATE TRIGGER last BEFORE DELETE ON marks WHEN old.publisher = 'z' BEGIN SELECT raise(ABORT, 'kept'); END")
-            await broker.start()
-            await self.control(broker, "retire", "r", "--no-wait")
-            await eventually(lambda: "cannot clear publisher marks" in broker.log_path.read_text(), "the deletion of the last mark was not attempted")
-            broker.kill()
-            self.assertIn(execute(journal, "SELECT count(*) FROM marks")[0][0], range(1, 5_000))
-            execute(journal, "DROP TRIGGER last")
             await self.offline(broker, "revive", "r")
-            self.assertEqual(execute(journal, "SELECT count(*) FROM marks"), [(0,)])
+            self.assertEqual(execute(broker.root / "journal.db", "SELECT publisher, last_seq FROM marks"), [("z", 1)])
 
     async def test_command_that_fails_after_its_commit_reports_that_the_change_took_effect(self):
         async with publishing() as broker:

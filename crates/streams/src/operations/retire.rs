@@ -38,17 +38,11 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
     }
 
     pub(super) fn revive(&mut self, name: &str) -> Result<LiveLogChange, ServiceError> {
-        let record = self.record(name)?.ok_or_else(|| not_found(name))?;
+        self.record(name)?.ok_or_else(|| not_found(name))?;
         if self.manager().and_then(|manager| manager.find(name)).is_some_and(|served| served.retired.is_none()) {
             return Err(ServiceError::from(LifecycleError::NotRetired { stream: name.to_owned() }));
         }
         self.change_log(name, |root| root.revive(name))?;
-        let mut revived = self.live_log(name, true)?;
-        if record.exactly_once {
-            revived
-                .warnings
-                .push("publisher marks were reset to 0, so rows that are resent will be stored again".into());
-        }
-        Ok(revived)
+        self.live_log(name, true)
     }
 }
