@@ -127,7 +127,7 @@ pub use admin::registry::{DeclarationRow, OperationRow, RegistryContents};
 pub use admin::view::{JournalView, StreamAdminMetadataSnapshot};
 pub use error::JournalError;
 pub use journal::{Journal, open_journal, open_journal_for_repair};
-pub use read::archive::{ArchiveReadError, EmptyArchive, RowArchive, RowVisitor};
+pub use read::archive::{ArchiveReadError, EmptyArchive, RowArchive, RowVisitor, UnreadableRows};
 pub use read::encoder::{PageEncodeError, PageEncoder, RowPage, StoredRow};
 pub use read::erasures::{ErasureMarker, ErasurePage, ErasureQuery};
 pub use read::pool::{ReaderPool, ReaderPoolHandle};

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::{Acquire, SeqCst};
 use streamcast_journal::{
     AdminJob, ErasureQuery, RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest, RowPage, WriterJob,
 };
-use streamcast_proto::{ReplayDecision, ReplayStartPosition, ReplayStartRequest};
+use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest};
 use streamcast_sys::{StreamCounters, throttle};
 use tokio::sync::oneshot;
 
@@ -68,9 +68,17 @@ impl StreamLog {
         }
     }
 
-    /// Returns the offset of the first available row, or `frontier` if there is none below it.
+    /// Returns the offset of the first row, or `frontier` if there is none below it. Fails if replays cannot read it.
     pub(crate) async fn earliest(&self, frontier: i64) -> Result<i64, SeekError> {
         self.start(ReplayStartPosition::Earliest, frontier, None).await
+    }
+
+    /// Returns the first offset from `position` on that replays can read, or `frontier` if there is none below it.
+    pub(crate) async fn first_readable(&self, position: ReplayStartPosition, frontier: i64) -> Result<i64, SeekError> {
+        match self.start(position, frontier, None).await {
+            Err(SeekError::Refused(ReplayRefusal::Evicted { earliest, .. })) => Ok(earliest),
+            start => start,
+        }
     }
 
     /// Reads the next page of `offsets`, and removes the offsets that it covers from them.
@@ -174,9 +182,13 @@ impl BackwardWindows {
         Self { end, window_rows: FIRST_WINDOW_ROWS, rows: 0 }
     }
 
-    /// Returns the offsets of the next window, or `None` if no earlier row is available.
+    /// Returns the offsets of the next window, or `None` if there is no earlier row. Fails if there are earlier rows,
+    /// but replays can read none of them.
     pub(crate) async fn next(&mut self, log: &StreamLog) -> Result<Option<Range<i64>>, SeekError> {
-        let start = log.start(ReplayStartPosition::Last(self.window_rows), self.end, None).await?;
+        let mut start = log.first_readable(ReplayStartPosition::Last(self.window_rows), self.end).await?;
+        if start == self.end {
+            start = log.earliest(self.end).await?;
+        }
         let window = start..std::mem::replace(&mut self.end, start);
         self.rows += self.window_rows;
         self.window_rows = (self.window_rows * 4).min(MAX_WINDOW_ROWS);

@@ -1,7 +1,7 @@
 //! Resolves times and row counts to offsets (docs/reference/protocol.md#time-ranges).
 
 use std::collections::VecDeque;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -97,7 +97,11 @@ impl StreamLog {
                 if until_us.is_some_and(|until_us| since_us > until_us) {
                     return Err(InvalidRange::Reversed.into());
                 }
-                ReplayStartPosition::At(self.first_at_or_after(since_us, stored_end).await?)
+                let readable = self.readable(stored_end).await?;
+                match self.first_at_or_after(since_us, readable.clone()).await? {
+                    first if first == readable.start => ReplayStartPosition::EarliestSince(since_us),
+                    first => ReplayStartPosition::At(first),
+                }
             }
             (Some(RangeStart::Last(rows)), _) => match filter.filter(|_| rows > 0) {
                 Some(filter) => ReplayStartPosition::At(self.last_matching(rows, &filter, stored_end).await?),
@@ -148,23 +152,28 @@ impl StreamLog {
         if let Some(resolver) = &self.seek.resolver {
             return resolver.end_before(self.stream, until_us).await.map(Some);
         }
-        let found = self.first_at_or_after(until_us, frontier).await?;
+        let found = self.first_at_or_after(until_us, self.readable(frontier).await?).await?;
         if found < frontier || now_us() < until_us {
             return Ok(Some(found).filter(|found| *found < frontier));
         }
         // Rows get their timestamp before they are queued, so some from before that time may not be committed yet.
         match self.raise_timestamp_floor(until_us).await? {
             end if end == frontier => Ok(Some(end)),
-            end => self.first_at_or_after(until_us, end).await.map(Some),
+            end => self.first_at_or_after(until_us, self.readable(end).await?).await.map(Some),
         }
     }
 
-    /// Returns the offset of the first available row below `end` whose timestamp is at least `ts_us`, or else `end`.
+    /// Returns the offsets below `end` that replays can read.
+    async fn readable(&self, end: i64) -> Result<Range<i64>, SeekError> {
+        Ok(self.first_readable(ReplayStartPosition::Earliest, end).await?..end)
+    }
+
+    /// Returns the offset of the first row in `offsets` whose timestamp is at least `ts_us`, or else their end.
     ///
     /// This is an exponential search from the end followed by a binary search, so a recent time needs no old files.
-    async fn first_at_or_after(&self, ts_us: i64, end: i64) -> Result<i64, SeekError> {
+    async fn first_at_or_after(&self, ts_us: i64, offsets: Range<i64>) -> Result<i64, SeekError> {
         // Rows below `low` are earlier than `ts_us`. `found` is the first row from `high` on, and is not earlier.
-        let (mut low, mut high, mut found) = (self.earliest(end).await?, end, end);
+        let (mut low, mut high, mut found) = (offsets.start, offsets.end, offsets.end);
         let mut step = 1_i64;
         while high - low > SCAN_OFFSETS {
             let probe = high - step.min((high - low) / 2);

@@ -1,5 +1,7 @@
 //! The interface through which replays read rows that were evicted from the journal.
 
+use std::ops::Range;
+
 use arrow::array::RecordBatch;
 
 /// A [`RowArchive`] could not be read. The message is passed on to the replay that needed the rows.
@@ -40,6 +42,16 @@ impl<F: FnMut(i64, i64, &[u8]) -> bool> RowVisitor for F {
     }
 }
 
+/// Rows that a stream has but that replays cannot read, such as those in a table that replays are configured to leave
+/// alone.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnreadableRows {
+    /// Their offsets, which may include holes and expired rows.
+    pub offsets: Range<i64>,
+    /// Upper bound on their timestamps, in microseconds since the Unix epoch.
+    pub max_ts_us: i64,
+}
+
 /// Source of rows that were sealed and evicted from the journal. Called on the reader threads.
 ///
 /// A row is in the archive before it is deleted from the journal, so a reader that queries the journal first and the
@@ -51,6 +63,11 @@ pub trait RowArchive: Send + Sync {
     /// # Errors
     /// Fails if the archive cannot be queried.
     fn range_at_or_above(&self, stream: u32, offset: i64) -> Result<Option<(i64, i64)>, ArchiveReadError>;
+
+    /// Returns the stream's oldest rows, if [`RowArchive::range_at_or_above`] omits them although they exist.
+    fn unreadable_rows(&self, _stream: u32) -> Option<UnreadableRows> {
+        None
+    }
 
     /// Returns a value that changes whenever the encoding of the stream's archived rows may change, as in a migration.
     /// Pages cached under another value are not reused.

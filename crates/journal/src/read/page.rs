@@ -1,5 +1,7 @@
 //! Serves one replay request: resolves a start offset or reads one page, in one short read transaction.
 
+use std::ops::Range;
+
 use arrow::array::{AsArray as _, RecordBatch};
 use arrow::datatypes::Int64Type;
 use rusqlite::{Connection, OptionalExtension as _};
@@ -170,6 +172,13 @@ impl LogOffsetLookup for ReplayStartOffsetLookup<'_> {
         Ok(archived.or(first).filter(|first| *first < frontier))
     }
 
+    fn first_unreadable_row(&mut self, since_us: i64, frontier: i64) -> Result<Option<i64>, PageReadError> {
+        let Some(rows) = self.archive.unreadable_rows(self.stream).filter(|rows| rows.max_ts_us >= since_us) else {
+            return Ok(None);
+        };
+        Ok(first_outside_holes(self.connection, self.stream, rows.offsets.start..rows.offsets.end.min(frontier))?)
+    }
+
     fn skipped_between(&mut self, offset: i64, frontier: i64) -> Result<u64, PageReadError> {
         Ok(holes::count_between(self.connection, self.stream, offset, frontier)?)
     }
@@ -194,6 +203,15 @@ impl ReplayStartOffsetLookup<'_> {
         }
         Ok(None)
     }
+}
+
+/// Returns the first of `offsets` that is not in a hole.
+fn first_outside_holes(connection: &Connection, stream: u32, offsets: Range<i64>) -> rusqlite::Result<Option<i64>> {
+    if offsets.is_empty() {
+        return Ok(None);
+    }
+    let first = holes::first_outside(connection, stream, offsets.start, offsets.end)?;
+    Ok(offsets.contains(&first).then_some(first))
 }
 
 /// Reads one page into `encoder` from the journal, or from the archive if the first row was evicted. Rows that are read

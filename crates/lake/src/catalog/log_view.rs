@@ -57,7 +57,7 @@ pub struct ParquetFileEntry {
     pub uri: String,
     /// Absolute local path, or `None` if the file exists only in the table's store.
     pub path: Option<PathBuf>,
-    /// Whether the file is in the local tier, which replays read by default.
+    /// Whether the file is in the local tier, which replays read even without `replay_published`.
     pub local: bool,
     /// Whether the file is committed to the Iceberg table.
     pub published: bool,

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use arrow::array::AsArray as _;
 use arrow::datatypes::Int64Type;
-use streamcast_journal::{ArchiveReadError, RowArchive, RowVisitor};
+use streamcast_journal::{ArchiveReadError, RowArchive, RowVisitor, UnreadableRows};
 use streamcast_proto::{DiagnosticDisplayExt as _, split_s3_uri};
 use streamcast_table::{ParquetCodecError, ParquetRowReader, TableLayout};
 use tokio::runtime::Handle;
@@ -322,6 +322,18 @@ impl RowArchive for ParquetReplayReader {
             state.history.refresh(&self.context, &state.name)?;
         }
         Ok(self.locate(stream, offset)?.map(|(_, rows)| rows.range()))
+    }
+
+    fn unreadable_rows(&self, stream: u32) -> Option<UnreadableRows> {
+        let (state, view) = self.view(stream)?;
+        // The local tier is a suffix of the log.
+        let is_replayable = replayable_filter(&state);
+        if let Some(last) = view.files[..view.files.partition_point(|file| !is_replayable(file))].last() {
+            return Some(UnreadableRows { offsets: state.first_offset..last.end, max_ts_us: last.ts_us.1 });
+        }
+        let untimed = state.untimed_end.map(|end| state.first_offset..end).filter(|offsets| !offsets.is_empty());
+        let offsets = untimed.or_else(|| state.uncataloged_range.get().cloned())?;
+        Some(UnreadableRows { offsets, max_ts_us: i64::MAX })
     }
 
     fn generation(&self, stream: u32) -> i64 {

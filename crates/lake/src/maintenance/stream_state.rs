@@ -72,6 +72,9 @@ pub(crate) struct StreamMaintenanceState {
     /// Whether `data_dir` is inside the stream's directory, and that directory had metadata at registration.
     pub seals_in_data_root: bool,
     pub replay_published: AtomicBool,
+    pub first_offset: i64,
+    /// End of the last finished log without timestamps. Replays cannot read it, or any log before it.
+    pub untimed_end: Option<i64>,
     pub history: ReplayHistory,
     pub counters: Arc<StreamCounters>,
     /// Value of the stream's `frame_bytes_total` counter up to which rows are sealed; the difference is the unsealed
@@ -176,6 +179,9 @@ impl StreamMaintenanceState {
         let live = metadata.as_ref().filter(|it| it.metadata.sealed_logs.iter().all(|log| log.name != *log_name));
         let ownership = live.map(|it| StreamOwnership::new(context, record, &it.metadata)).transpose()?;
         let unverified_end = ownership.as_ref().map_or(record.end_offset, |ownership| ownership.claim.end);
+        let first_offset = metadata.as_ref().map_or(stream.start_offset, |current| current.metadata.first_offset());
+        let finished_logs = metadata.iter().flat_map(|current| &current.metadata.sealed_logs);
+        let untimed_end = finished_logs.filter(|log| !log.has_timestamps()).map(|log| log.end_offset).max();
         let layout = TableLayout::new(stream.schema)?;
         layout.sort_indices(&record.sort_by)?;
         Ok(Self {
@@ -197,6 +203,8 @@ impl StreamMaintenanceState {
             domain: context.domains.of_table(&record.name, &location),
             location,
             replay_published: AtomicBool::new(stream.replay_published),
+            first_offset,
+            untimed_end,
             history: ReplayHistory::default(),
             counters: Arc::clone(&stream.counters),
             sealed_frame_bytes: AtomicI64::new(0),

@@ -284,9 +284,8 @@ fn evicted_rows_need_replay_published() {
     let mut env = fixture(dir.path(), &[], None, false);
     env.flush();
     assert_eq!(env.lake.evict("t").expect("evicted"), 3);
-    assert_eq!(env.resolve(0), ReplayDecision::Serve { start: 251 });
-    let evicted = ReplayDecision::Refuse(ReplayRefusal::Evicted { offset: 7, earliest: 251 });
-    assert_eq!(env.resolve(7), evicted);
+    let evicted = |offset| ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest: 251 });
+    assert_eq!([env.resolve(0), env.resolve(7)], [evicted(1), evicted(7)]);
     drop(env);
     let env = fixture(dir.path(), &[], None, true);
     assert_eq!(env.resolve(7), ReplayDecision::Serve { start: 7 });

@@ -195,6 +195,12 @@ impl StreamMetadata {
         with_rows.rfind(|log| !log.fits(live)).map(|log| log.end_offset)
     }
 
+    /// Returns the retention floor: the stream's first offset that has not expired.
+    #[must_use]
+    pub fn first_offset(&self) -> i64 {
+        self.sealed_logs.first().map_or(self.live_log.start_offset, |log| log.start_offset)
+    }
+
     /// Creates the metadata of a new stream with a single log.
     #[must_use]
     pub(crate) fn new(stream: &str, stream_id: &str, live_log: LiveLogMetadata) -> Self {

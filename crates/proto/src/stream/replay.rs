@@ -4,14 +4,17 @@
 /// Start position requested for a replay or an HTTP read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplayStartPosition {
-    /// Start the replay at the stream's first readable row, as requested by `offset=0`.
+    /// Start the replay at the stream's first row that has not expired, as requested by `offset=0`.
     Earliest,
+    /// Start the replay at the first readable row, because no readable row is before this time, in microseconds since
+    /// the Unix epoch. It is refused if an unreadable row is not before that time either.
+    EarliestSince(i64),
     /// Start the replay at exactly the given offset, which is at least 1.
     At(i64),
     /// Continue a paginated HTTP read at the first row at or above the given offset
     /// (docs/reference/http-api.md#cursors-and-ids). Holes are skipped.
     After(i64),
-    /// Start the replay this many rows before the frontier, or at the first readable row if there are fewer. Holes
+    /// Start the replay this many rows before the frontier, or at the stream's first row if there are fewer. Holes
     /// do not count.
     Last(u64),
     /// A requested offset above `i64::MAX`, as decimal digits. It is beyond the end of any stream, so the replay is
@@ -77,11 +80,18 @@ pub trait LogOffsetLookup {
     /// Error returned when the log cannot be read.
     type Error;
 
-    /// Returns the offset of the first row in `[offset, frontier)`, if any.
+    /// Returns the offset of the first readable row in `[offset, frontier)`, if any.
     ///
     /// # Errors
     /// If the log cannot be read.
     fn first_row_at_or_above(&mut self, offset: i64, frontier: i64) -> Result<Option<i64>, Self::Error>;
+
+    /// Returns the offset of the first row below `frontier` that the stream has but that replays cannot read, provided
+    /// that any such row may have a timestamp of at least `since_us`.
+    ///
+    /// # Errors
+    /// If the log cannot be read.
+    fn first_unreadable_row(&mut self, since_us: i64, frontier: i64) -> Result<Option<i64>, Self::Error>;
 
     /// Returns the number of offsets in `[offset, frontier)` that lie in holes.
     ///
@@ -107,7 +117,8 @@ pub fn resolve_replay<F: LogOffsetLookup>(
 ) -> Result<ReplayDecision, F::Error> {
     let frontier = request.frontier;
     let offset = match &request.offset {
-        ReplayStartPosition::Earliest => log_offsets.first_row_at_or_above(i64::MIN, frontier)?.unwrap_or(frontier),
+        ReplayStartPosition::Earliest => first_row(i64::MIN, frontier, log_offsets)?,
+        ReplayStartPosition::EarliestSince(since_us) => first_row(*since_us, frontier, log_offsets)?,
         ReplayStartPosition::At(offset) | ReplayStartPosition::After(offset) => *offset,
         ReplayStartPosition::Last(rows) => start_of_last(*rows, frontier, log_offsets)?,
         ReplayStartPosition::BeyondI64(digits) => return Ok(refuse_ahead(digits.clone(), frontier)),
@@ -139,10 +150,17 @@ pub fn resolve_replay<F: LogOffsetLookup>(
     })
 }
 
+/// Returns the offset of the stream's first row, or `frontier` if it has none. Unreadable rows count unless they are all
+/// before `since_us`, so that a replay which needs them is refused instead of starting after them.
+fn first_row<F: LogOffsetLookup>(since_us: i64, frontier: i64, log_offsets: &mut F) -> Result<i64, F::Error> {
+    let readable = log_offsets.first_row_at_or_above(i64::MIN, frontier)?.unwrap_or(frontier);
+    Ok(log_offsets.first_unreadable_row(since_us, readable)?.unwrap_or(readable))
+}
+
 /// Returns the offset of the first of the last `rows` rows below `frontier`, or `frontier` if there are none.
 fn start_of_last<F: LogOffsetLookup>(rows: u64, frontier: i64, log_offsets: &mut F) -> Result<i64, F::Error> {
     // Search for the highest offset with at least `rows` rows from it on. Without holes, the first probe finds it.
-    let mut low = log_offsets.first_row_at_or_above(i64::MIN, frontier)?.unwrap_or(frontier);
+    let mut low = first_row(i64::MIN, frontier, log_offsets)?;
     let mut high = frontier.saturating_sub_unsigned(rows).max(low);
     let mut step = 1_i64;
     while low < high {
@@ -167,9 +185,11 @@ mod tests {
 
     use super::*;
 
-    /// In-memory log: the offsets of its rows, and its holes as half-open ranges.
+    /// In-memory log: the offsets of its rows, and its holes as half-open ranges. A row's timestamp is its offset.
+    #[derive(Default)]
     struct FakeLog {
         rows: Vec<i64>,
+        unreadable: Vec<i64>,
         skipped: Vec<(i64, i64)>,
     }
 
@@ -178,6 +198,11 @@ mod tests {
 
         fn first_row_at_or_above(&mut self, offset: i64, frontier: i64) -> Result<Option<i64>, Infallible> {
             Ok(self.rows.iter().copied().find(|row| (offset..frontier).contains(row)))
+        }
+
+        fn first_unreadable_row(&mut self, since_us: i64, frontier: i64) -> Result<Option<i64>, Infallible> {
+            let is_requested = self.unreadable.last().is_some_and(|last| *last >= since_us);
+            Ok(self.unreadable.first().copied().filter(|first| is_requested && *first < frontier))
         }
 
         fn skipped_between(&mut self, offset: i64, frontier: i64) -> Result<u64, Infallible> {
@@ -191,7 +216,7 @@ mod tests {
     }
 
     fn log(rows: impl IntoIterator<Item = i64>) -> FakeLog {
-        FakeLog { rows: rows.into_iter().collect(), skipped: Vec::new() }
+        FakeLog { rows: rows.into_iter().collect(), ..FakeLog::default() }
     }
 
     fn at(offset: i64) -> ReplayStartPosition {
@@ -262,7 +287,7 @@ mod tests {
     #[test]
     fn skipped_offsets_do_not_count_as_rows() {
         const END: i64 = 1_048_582;
-        let mut fenced = FakeLog { rows: (1..=5).collect(), skipped: vec![(6, END)] };
+        let mut fenced = FakeLog { rows: (1..=5).collect(), skipped: vec![(6, END)], ..FakeLog::default() };
         check(&mut fenced, END, Some(100), &[(0, serve(1)), (1, serve(1)), (6, serve(6)), (7, evicted(7, END))]);
         fenced.rows.push(END);
         let after = [(5, serve(5)), (6, serve(6)), (1000, evicted(1000, END)), (END, serve(END))];
@@ -273,7 +298,8 @@ mod tests {
     #[test]
     fn cursor_crosses_holes_but_not_evicted_rows() {
         const END: i64 = 1_048_582;
-        let mut log = FakeLog { rows: (3..=5).chain(END..END + 2).collect(), skipped: vec![(6, END)] };
+        let mut log =
+            FakeLog { rows: (3..=5).chain(END..END + 2).collect(), skipped: vec![(6, END)], ..FakeLog::default() };
         let mut decide = |offset| {
             let request =
                 ReplayStartRequest { offset: ReplayStartPosition::After(offset), frontier: END + 2, max_replay: None };
@@ -291,11 +317,32 @@ mod tests {
     #[test]
     fn last_counts_rows_and_not_offsets() {
         const END: i64 = 1 << 40;
-        let mut log = FakeLog { rows: vec![3, 4, 7, END], skipped: vec![(5, 7), (8, END), (END + 1, END + 3)] };
+        let mut log = FakeLog {
+            rows: vec![3, 4, 7, END],
+            skipped: vec![(5, 7), (8, END), (END + 1, END + 3)],
+            ..FakeLog::default()
+        };
         for (rows, start) in [(0, END + 3), (1, END), (2, 7), (3, 4), (4, 3), (5, 3), (u64::MAX, 3)] {
             let request =
                 ReplayStartRequest { offset: ReplayStartPosition::Last(rows), frontier: END + 3, max_replay: Some(4) };
             assert_eq!(resolve_replay(&request, &mut log), Ok(serve(start)), "last={rows}");
+        }
+    }
+
+    #[test]
+    fn replay_that_needs_unreadable_rows_is_refused() {
+        use ReplayStartPosition::{Earliest, EarliestSince, Last};
+        let mut log = FakeLog { rows: vec![6, 7], unreadable: vec![2, 3, 5], skipped: vec![(4, 5)] };
+        for (offset, expected) in [
+            (Earliest, evicted(2, 6)),
+            (EarliestSince(5), evicted(2, 6)),
+            (EarliestSince(6), serve(6)),
+            (Last(2), serve(6)),
+            (Last(4), evicted(3, 6)),
+            (Last(9), evicted(2, 6)),
+        ] {
+            let request = ReplayStartRequest { offset, frontier: 8, max_replay: None };
+            assert_eq!(resolve_replay(&request, &mut log), Ok(expected), "{request:?}");
         }
     }
 

@@ -41,7 +41,7 @@ pub(crate) const NEAR_HEAD_OFFSETS: i64 = 1_000;
 /// Start position, row limit and filter of a read.
 #[derive(Clone)]
 pub struct ReadRequest {
-    /// Offset to start at, or `None` for the earliest available row.
+    /// Offset to start at, or `None` for the stream's first row.
     pub after: Option<i64>,
     /// Maximum number of rows to return.
     pub limit: usize,
@@ -142,6 +142,14 @@ impl BatchApiStreamHandle {
             |error: &dyn std::error::Error| BatchApiError::new(ErrorKind::Invalid, "invalid_where", error.to_string());
         let filter = ParsedRowFilter::parse(text).map_err(|error| invalid(&error))?;
         CompiledFilter::compile(&filter, self.served.schema.as_ref()).map(Arc::new).map_err(|error| invalid(&error))
+    }
+
+    /// Returns the refusal of a read that needs rows before `earliest`, the first offset that can be read.
+    pub(super) fn evicted(&self, earliest: i64) -> BatchApiError {
+        let message = "the first entries of this read have expired, were lost or are only in the table; resume from \
+                       the earliest cursor";
+        let details = serde_json::json!({"earliest": self.codec.cursor(earliest), "earliestOffset": earliest});
+        BatchApiError::new(ErrorKind::Gone, "cursor_expired", message).with_details(details)
     }
 
     /// Decodes a cursor into the offset of the next row to read.
@@ -285,15 +293,7 @@ impl HttpBatchApiBackend {
         self.check_served(stream)?;
         match response {
             Ok(ReplayDecision::Serve { start }) => Ok(start),
-            // A read without a cursor starts at the earliest retained row, which may be the next one written.
-            Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { earliest, .. })) if after.is_none() => Ok(earliest),
-            Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { earliest, .. })) => {
-                let message =
-                    "the entries at this cursor are no longer retained or were lost; resume from the earliest cursor";
-                let details =
-                    serde_json::json!({"earliest": stream.codec.cursor(earliest), "earliestOffset": earliest});
-                Err(BatchApiError::new(ErrorKind::Gone, "cursor_expired", message).with_details(details))
-            }
+            Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { earliest, .. })) => Err(stream.evicted(earliest)),
             Ok(ReplayDecision::Refuse(_)) => Err(BatchApiError::invalid_cursor()),
             Ok(ReplayDecision::Failed(detail)) => Err(self.read_failed(stream, &detail)),
             Err(_) => Err(BatchApiError::unavailable("the broker is shutting down")),

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use streamcast_journal::{PageEncoder as _, RemainingResponseLimits, ReplayPage};
-use streamcast_proto::{RangeParams, RangeStart};
+use streamcast_proto::{RangeParams, RangeStart, ReplayRefusal};
 use streamcast_seek::{LatestSnapshot, RangeRequest, SeekError};
 use streamcast_sys::now_us;
 
@@ -43,7 +43,7 @@ impl HttpBatchApiBackend {
     /// Resolves `params` and sets the start and the bound of `request`. A snapshot continues at the request's cursor.
     ///
     /// # Errors
-    /// 400 if the parameters are refused, 429 or 503 if they cannot be resolved now.
+    /// 400 if the parameters are refused, 410 if their rows cannot be read, 429 or 503 if they cannot be resolved now.
     pub async fn resolve_range(
         &self,
         stream: &BatchApiStreamHandle,
@@ -151,6 +151,7 @@ impl HttpBatchApiBackend {
         match error {
             SeekError::Busy => BatchApiError::busy(error.to_string()),
             SeekError::Stopping => self.check_served(stream).err().unwrap_or_else(BatchApiError::not_served),
+            SeekError::Refused(ReplayRefusal::Evicted { earliest, .. }) => stream.evicted(earliest),
             SeekError::Read(_) | SeekError::Refused(_) => self.read_failed(stream, &error.to_string()),
             SeekError::TooLarge { .. } => {
                 BatchApiError::new(ErrorKind::Invalid, "snapshot_too_large", error.to_string())
