@@ -13,7 +13,7 @@ WIDER = A | {"properties": A["properties"] | {"more": {"type": ["string", "null"
 
 
 class FilterErasureTests(ApiCase):
-    streams = (stream("t", A),)
+    streams = (stream("t", A, replay_published=False),)
 
     def insert(self, *names):
         entries = [{"id": self.next + i, "price": 1, "name": name} for i, name in enumerate(names)]
@@ -61,9 +61,9 @@ class FilterErasureTests(ApiCase):
         await self.offline("flush", "t")
         await self.in_tables([7])
         self.assertEqual(self.api.get("/v1/streams/t").json["entryCount"], 1)
-        # With nothing left to replay, reading from the start returns an empty page.
+        # The remaining row is then only in the table, which this stream does not replay.
         await self.offline("flush", "t", "--evict")
-        self.assertEqual((self.api.read("t").status, self.api.read("t").json["entries"]), (200, []))
+        self.assertEqual(self.api.read("t").code, (410, "cursor_expired"))
         self.erase(1, name="c")
         await self.offline("flush", "t")
         await self.in_tables([])

@@ -36,8 +36,7 @@ class FinishedLogTests(ApiCase):
     async def test_cursor_expired_error_gives_usable_earliest_cursor(self):
         await self.migrate()
         self.api.insert("t", [{"id": 3, "price": 1}])
-        # Only a configured stream does not replay from its table.
-        self.broker.config["streams"] = [stream("t", WIDER)]
+        self.broker.config["streams"] = [stream("t", WIDER, replay_published=False)]
         await self.offline("flush", "t", "--evict")
         self.api.insert("t", [{"id": 4, "price": 1}])
         earliest = self.api.read("t", after=self.made["startCursor"]).json["error"]["details"]["earliest"]

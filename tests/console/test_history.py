@@ -299,7 +299,7 @@ class History(Page):
             page.get_by_role("button", name="Go to offset 41").click()
             self.status(page, "^10 rows, offsets 41 to 50 \\(latest\\)$")
             page.locator("#browse-first").click()
-            self.status(page, "offsets 41 to 50")
+            self.status(page, "no longer available; the earliest offset is 41")
 
     def test_latest_page_and_recent_rows_cross_a_migration(self):
         with self.page("/streams/moved/history", strict=False) as page:

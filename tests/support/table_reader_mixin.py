@@ -105,6 +105,7 @@ class TableReaderMixin:
             # Afterwards 20 rows are only in the table and 3 only in the journal.
             self.assert_succeeds(broker, "flush", "t", "--evict")
             broker.config.write_text(broker.config.read_text().replace(EAGER, "flush_every_s = 0, target_seal_rows = 5, publish_every_s = 0.1"))
+            broker.config.write_text(broker.config.read_text().replace("[[stream]]", "[[stream]]\nreplay_published = false"))
             broker.start()
             await broker.publish(20, 3)
             async with asyncio.timeout(2 * TIMEOUT_S):

@@ -306,7 +306,7 @@ impl StreamConfig {
             slow: SlowSubscriberPolicy::default(),
             limits: StreamLimitsConfig::default(),
             published: None,
-            replay_published: false,
+            replay_published: true,
             retention: RetentionUpdate::default(),
             lake: None,
         }
@@ -336,10 +336,9 @@ impl StreamConfig {
         }
     }
 
-    /// Returns the settings of a durable stream that has no `[[stream]]` section or control API declaration. Its replays
-    /// read the published table, because no setting could enable that.
+    /// Returns the settings of a durable stream that has no `[[stream]]` section or control API declaration.
     pub fn undeclared(name: impl Into<String>, schema: Option<serde_json::Value>) -> Self {
-        Self { durable: true, replay_published: true, ..Self::new(name, schema) }
+        Self { durable: true, ..Self::new(name, schema) }
     }
 }
 

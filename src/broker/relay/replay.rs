@@ -110,8 +110,8 @@ impl ReplaySource for RelayReader {
 pub(super) fn offset_parameter(position: ReplayStartPosition, frontier: i64) -> Result<i64, ReplayRefusal> {
     match position {
         ReplayStartPosition::At(offset) | ReplayStartPosition::After(offset) => Ok(offset),
-        // Only searches of a local log ask for `Last`.
-        ReplayStartPosition::Earliest | ReplayStartPosition::Last(_) => Ok(0),
+        // Only searches of a local log ask for `EarliestSince` or `Last`.
+        ReplayStartPosition::Earliest | ReplayStartPosition::EarliestSince(_) | ReplayStartPosition::Last(_) => Ok(0),
         ReplayStartPosition::BeyondI64(offset) => Err(ReplayRefusal::Ahead { offset, end_offset: frontier }),
     }
 }

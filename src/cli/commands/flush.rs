@@ -12,7 +12,7 @@ use crate::cli::help::examples;
 pub(crate) struct FlushCommandArgs {
     /// Stream name
     name: String,
-    /// Keep the rows only in the published table; replaying them then needs `replay_published`
+    /// Keep the rows only in the published table, from which replays then read them
     #[arg(long)]
     evict: bool,
     #[command(flatten)]

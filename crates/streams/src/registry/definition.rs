@@ -198,7 +198,7 @@ impl StreamDefinitionParser<'_> {
             storage_profile: storage_profile.clone(),
             initialization: self.initialization()?,
             exactly_once: self.flag("exactly_once", false)?,
-            replay_published: self.flag("replay_published", false)?,
+            replay_published: self.flag("replay_published", true)?,
             group_commit: self.flag("group_commit", true)?,
             max_replay: self.max_replay()?,
             limits: self.limits()?,

@@ -54,7 +54,7 @@ pub(crate) struct DeclareStreamRequestDoc {
     #[schema(required = false, default = false)]
     exactly_once: bool,
     /// Whether subscribers that replay old rows may be served from the stream's Iceberg table.
-    #[schema(required = false, default = false)]
+    #[schema(required = false, default = true)]
     replay_published: bool,
     /// Whether frames of several publishers may share a transaction.
     #[schema(required = false, default = true)]

@@ -85,7 +85,7 @@ fn view_has_all_members_in_order() {
     assert_eq!(
         before,
         format!(
-            r#"{{"name":"a","definition":{{"schema":{{"type":"object","title":1.0,"required":["id"],"properties":{{"id":{{"type":"integer","description":"d"}},"v":{{"type":["null","number"]}}}}}},"sort_by":["v","id"],"storage_profile":"other","initialization":"open_existing","exactly_once":false,"replay_published":false,"group_commit":true,"max_replay":null,"limits":{{"max_backlog":7,"max_inbound":65536,"max_in_flight":64,"max_message_bytes":1000}}}},"desired":"stopped","revision":1,"stream_id":null,"pending":"{}","profile_revision":"7","profile":{{"revision":"7","replicate":false,"maintenance":true,"replay_scope":"retained_current_log"}}"#,
+            r#"{{"name":"a","definition":{{"schema":{{"type":"object","title":1.0,"required":["id"],"properties":{{"id":{{"type":"integer","description":"d"}},"v":{{"type":["null","number"]}}}}}},"sort_by":["v","id"],"storage_profile":"other","initialization":"open_existing","exactly_once":false,"replay_published":true,"group_commit":true,"max_replay":null,"limits":{{"max_backlog":7,"max_inbound":65536,"max_in_flight":64,"max_message_bytes":1000}}}},"desired":"stopped","revision":1,"stream_id":null,"pending":"{}","profile_revision":"7","profile":{{"revision":"7","replicate":false,"maintenance":true,"replay_scope":"retained_current_log"}}"#,
             receipt.operation_id
         )
     );
