@@ -22,7 +22,7 @@ class TimeRanges(RangeTestCase):
         return frames
 
     def test_ranges_match_a_model_across_logs_files_and_the_journal(self):
-        self.serve("replay_published = true")
+        self.serve()
         for step in range(3):
             for _ in range(8):
                 self.insert(*["common"] * 499, "rare")

@@ -132,6 +132,7 @@ pub use read::encoder::{PageEncodeError, PageEncoder, RowPage, StoredRow};
 pub use read::erasures::{ErasureMarker, ErasurePage, ErasureQuery};
 pub use read::pool::{ReaderPool, ReaderPoolHandle};
 pub use read::request::{RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest, RowMatcher};
+pub use read::retention_floor::RetentionFloor;
 pub use read::row_reader::{JournalRowReader, end_offset_if_closed};
 pub use read::source::{PendingPage, ReplaySource};
 pub use replication::apply::{AppliedChanges, LogApplyStep, LogRecord};

@@ -76,6 +76,7 @@ impl PubSubSessionHandler {
             rows_end: end_offset.map(|end| stream.counters.rows_end(end)),
             log_start: stream.floor,
             schema_start: stream.first_offset_fitting,
+            retention_floor: stream.durable().then(|| stream.retention_floor.get()),
             silence_us: stream.counters.upstream.as_ref().map_or(0, |link| link.silence().as_micros() as u64),
         };
         engine.queue(id, text_frame(progress.encode().as_bytes()));

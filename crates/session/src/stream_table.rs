@@ -7,6 +7,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender};
+use streamcast_journal::RetentionFloor;
 use streamcast_proto::{OffsetQueryParam, ReplayStartPosition, Schema};
 use streamcast_seek::KeyIndex;
 use streamcast_sys::{BudgetReservation, ChangeSignal, MemoryConsumer, SharedMemoryBudget, StreamCounters};
@@ -72,6 +73,8 @@ pub struct ServedStream {
     pub floor: Option<i64>,
     /// Offset from which all rows fit `schema`, if rows from before a migration may not.
     pub first_offset_fitting: Option<i64>,
+    /// Offset below which the rows have expired.
+    pub retention_floor: RetentionFloor,
     /// URIs of the stream's metadata file (the unversioned copy) and of its `version-hint.text`.
     pub metadata: Option<(String, String)>,
     /// Index of the latest row per key, if the stream has a key.
@@ -312,6 +315,7 @@ impl ServedStreamsSnapshot {
             name: stopped.name.clone(),
             schema: None,
             stream_id: stopped.stream_id.clone(),
+            retention_floor: stopped.retention_floor.clone(),
             metadata: None,
             key_index: None,
             settings: stopped.settings.clone(),

@@ -64,6 +64,11 @@ pub trait RowArchive: Send + Sync {
     /// Fails if the archive cannot be queried.
     fn range_at_or_above(&self, stream: u32, offset: i64) -> Result<Option<(i64, i64)>, ArchiveReadError>;
 
+    /// Returns the offset below which the stream's rows have expired. Replays omit them, wherever they are still stored.
+    fn retention_floor(&self, _stream: u32) -> i64 {
+        i64::MIN
+    }
+
     /// Returns the stream's oldest rows, if [`RowArchive::range_at_or_above`] omits them although they exist.
     fn unreadable_rows(&self, _stream: u32) -> Option<UnreadableRows> {
         None

@@ -12,6 +12,7 @@ mod page_cache;
 mod page_job;
 pub(crate) mod pool;
 pub(crate) mod request;
+pub(crate) mod retention_floor;
 pub(crate) mod row_reader;
 mod scan;
 pub(crate) mod source;

@@ -122,7 +122,8 @@ pub(crate) fn resolve(
     // files are outside that snapshot and can change meanwhile.
     let attempt = || -> Result<ReplayDecision, PageReadError> {
         let transaction = connection.unchecked_transaction()?;
-        let resolution = resolve_replay(request, &mut ReplayStartOffsetLookup { connection, archive, stream })?;
+        let floor = archive.retention_floor(stream);
+        let resolution = resolve_replay(request, &mut ReplayStartOffsetLookup { connection, archive, stream, floor })?;
         transaction.finish()?;
         Ok(resolution)
     };
@@ -148,12 +149,15 @@ struct ReplayStartOffsetLookup<'a> {
     connection: &'a Connection,
     archive: &'a dyn RowArchive,
     stream: u32,
+    /// The stream's [`RowArchive::retention_floor`].
+    floor: i64,
 }
 
 impl LogOffsetLookup for ReplayStartOffsetLookup<'_> {
     type Error = PageReadError;
 
     fn first_row_at_or_above(&mut self, offset: i64, frontier: i64) -> Result<Option<i64>, PageReadError> {
+        let offset = offset.max(self.floor);
         if offset >= frontier {
             return Ok(None);
         }
@@ -176,7 +180,8 @@ impl LogOffsetLookup for ReplayStartOffsetLookup<'_> {
         let Some(rows) = self.archive.unreadable_rows(self.stream).filter(|rows| rows.max_ts_us >= since_us) else {
             return Ok(None);
         };
-        Ok(first_outside_holes(self.connection, self.stream, rows.offsets.start..rows.offsets.end.min(frontier))?)
+        let unexpired = rows.offsets.start.max(self.floor)..rows.offsets.end.min(frontier);
+        Ok(first_outside_holes(self.connection, self.stream, unexpired)?)
     }
 
     fn skipped_between(&mut self, offset: i64, frontier: i64) -> Result<u64, PageReadError> {
@@ -212,6 +217,19 @@ fn first_outside_holes(connection: &Connection, stream: u32, offsets: Range<i64>
     }
     let first = holes::first_outside(connection, stream, offsets.start, offsets.end)?;
     Ok(offsets.contains(&first).then_some(first))
+}
+
+/// Fails if `query` asks for a row that retention has expired.
+pub(crate) fn check_not_expired(
+    connection: &Connection,
+    archive: &dyn RowArchive,
+    query: &ReplayPageQuery<'_>,
+) -> Result<(), PageReadError> {
+    let floor = archive.retention_floor(query.stream);
+    match first_outside_holes(connection, query.stream, query.from..query.until.min(floor))? {
+        Some(_) => Err(PageReadError::Unreadable(format!("the rows below offset {floor} have expired"))),
+        None => Ok(()),
+    }
 }
 
 /// Reads one page into `encoder` from the journal, or from the archive if the first row was evicted. Rows that are read
@@ -460,7 +478,7 @@ mod tests {
                 }
                 next = end;
             }
-            let mut facts = ReplayStartOffsetLookup { connection: &connection, archive: &EmptyArchive, stream: 1 };
+            let mut facts = ReplayStartOffsetLookup { connection: &connection, archive: &EmptyArchive, stream: 1, floor: 0 };
             for frontier in 1..=next {
                 for offset in [i64::MIN].into_iter().chain(0..=next + 1) {
                     let first = rows.iter().copied().find(|row| (offset..frontier).contains(row));

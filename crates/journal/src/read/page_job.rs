@@ -106,6 +106,7 @@ pub(crate) fn read_page<E: PageEncoder>(
     encoder: &mut E,
 ) -> Result<Option<(E::Page, PageExtent)>, PageReadError> {
     let PageSource { connection, archive, cache, local_only, .. } = source;
+    page::check_not_expired(connection, archive, query)?;
     if let Some(key) = encoder.cache_key()
         && let Some(hit) = cache.encoded_page(connection, query, key)?
     {

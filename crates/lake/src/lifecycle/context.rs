@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use streamcast_journal::JournalAccess;
+use streamcast_journal::{JournalAccess, RetentionFloor};
 use streamcast_proto::JournalStreamMetadata;
 use streamcast_store::ObjectStoreClient;
 
@@ -30,6 +30,8 @@ pub struct DataRootStorageHandles<'a> {
     pub catalog: &'a ParquetFileCatalog,
     /// Names of streams that are exempt from retention, even if a retention period was set earlier.
     pub guarded_streams: &'a [String],
+    /// The floor that the readers of a served stream check. A retention pass raises it before it commits.
+    pub retention_floor: Option<&'a RetentionFloor>,
 }
 
 /// Dependencies of a lifecycle operation. The caller must keep the affected stream from accepting rows while the

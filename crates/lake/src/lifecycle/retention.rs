@@ -123,7 +123,7 @@ pub(crate) async fn expire_rows(
         .await
 }
 
-/// Runs only the deletion half of [`run_retention`], also for retired and guarded streams. Files are deleted `grace`
+/// Runs only the deletion half of [`run_retention`], also for guarded streams. Files are deleted `grace`
 /// after their rows expired.
 ///
 /// # Errors
@@ -221,8 +221,7 @@ async fn run_pass(
         }
         return Ok(RetentionOutcome::Unchanged);
     }
-    let applies = current.metadata.retirement.is_none() && !storage.guarded_streams.contains(&current.metadata.stream);
-    if !applies || policy.is_unlimited() {
+    if policy.is_unlimited() || storage.guarded_streams.contains(&current.metadata.stream) {
         return Ok(RetentionOutcome::Unchanged);
     }
     advance_floor(storage, metadata_store, current, now_us, dry_run).await
@@ -258,7 +257,9 @@ async fn advance_floor(
         (None, Some(cutoff_us)) => live_log_floor(storage, &metadata, cutoff_us).await?,
         (None, None) => metadata.live_log.start_offset,
     };
-    let floor = floor.max(by_size.unwrap_or(floor));
+    // The erasures of a retired stream take offsets beyond the end of its last log.
+    let retired_end = before.retirement.as_ref().map_or(i64::MAX, |retirement| retirement.end_offset);
+    let floor = floor.max(by_size.unwrap_or(floor)).min(retired_end);
     let mut rows = manifest_rows(metadata_store, current).await?;
     rows.retain(|row| !dropped.iter().any(|log| log.name == row.log));
     let start =
@@ -275,7 +276,18 @@ async fn advance_floor(
     release_disk_reserve(storage.root);
     metadata.pending = Some(PendingRetentionDeletion { floor, at: now_us, dropped });
     let manifest = manifest_update(&metadata, rows)?;
-    metadata_store.commit(metadata, manifest, Some(current), MetadataCopyWriteOrder::CopyFirst).await?;
+    if let Some(served) = storage.retention_floor {
+        served.set(floor);
+    }
+    let committed = metadata_store.commit(metadata, manifest, Some(current), MetadataCopyWriteOrder::CopyFirst).await;
+    // A commit that fails may or may not have taken effect.
+    if let Some(served) = storage.retention_floor
+        && committed.is_err()
+        && let Ok(Some(now)) = metadata_store.current().await
+    {
+        served.set(now.metadata.first_offset());
+    }
+    committed?;
     failpoint("floor committed");
     Ok(RetentionOutcome::Expired { floor, dropped: dropped_names })
 }

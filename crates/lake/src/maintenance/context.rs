@@ -156,6 +156,7 @@ impl SharedMaintenanceResources {
             store: &self.store,
             catalog: &self.catalog,
             guarded_streams: &self.guarded_streams,
+            retention_floor: None,
         }
     }
 

@@ -324,14 +324,19 @@ impl RowArchive for ParquetReplayReader {
         Ok(self.locate(stream, offset)?.map(|(_, rows)| rows.range()))
     }
 
+    fn retention_floor(&self, stream: u32) -> i64 {
+        self.context.stream(stream).map_or(i64::MIN, |state| state.retention_floor.get())
+    }
+
     fn unreadable_rows(&self, stream: u32) -> Option<UnreadableRows> {
         let (state, view) = self.view(stream)?;
+        let floor = state.retention_floor.get();
         // The local tier is a suffix of the log.
         let is_replayable = replayable_filter(&state);
         if let Some(last) = view.files[..view.files.partition_point(|file| !is_replayable(file))].last() {
-            return Some(UnreadableRows { offsets: state.first_offset..last.end, max_ts_us: last.ts_us.1 });
+            return Some(UnreadableRows { offsets: floor..last.end, max_ts_us: last.ts_us.1 });
         }
-        let untimed = state.untimed_end.map(|end| state.first_offset..end).filter(|offsets| !offsets.is_empty());
+        let untimed = state.untimed_end.filter(|end| *end > floor).map(|end| floor..end);
         let offsets = untimed.or_else(|| state.uncataloged_range.get().cloned())?;
         Some(UnreadableRows { offsets, max_ts_us: i64::MAX })
     }

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamcast_journal::{JournalRowReader, RowArchive};
+use streamcast_journal::{JournalRowReader, RetentionFloor, RowArchive};
 use streamcast_proto::{CompiledFilter, DiagnosticDisplayExt as _, JournalStreamMetadata};
 use streamcast_store::ObjectStoreClient;
 use streamcast_table::{OrphanScanResult, UNKNOWN_TIMESTAMPS};
@@ -250,6 +250,13 @@ impl TableMaintenanceService {
         Arc::new(ParquetReplayReader::new(Arc::clone(&self.context), handle))
     }
 
+    /// Returns the retention floor of a registered stream, which follows its retention passes until it is registered
+    /// again.
+    #[must_use]
+    pub fn retention_floor(&self, stream: u32) -> RetentionFloor {
+        self.context.stream(stream).map(|state| state.retention_floor.clone()).unwrap_or_default()
+    }
+
     /// Whether a broker serves the stream with this journal id, so that background tasks maintain it.
     pub(crate) fn is_served(&self, stream: u32) -> bool {
         self.context.stream(stream).is_some_and(|stream| stream.has_tasks())
@@ -471,7 +478,7 @@ impl TableMaintenanceService {
     }
 
     /// Returns up to `limit` ascending offsets of unerased rows that match `filter` and that replays cannot reach:
-    /// those in finished logs or only in the table. May block on the object store.
+    /// those in finished logs, only in the table, or expired but not deleted. May block on the object store.
     ///
     /// # Errors
     /// As [`TableMaintenanceService::flush`], or if a file is corrupt.

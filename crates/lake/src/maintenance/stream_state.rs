@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
+use streamcast_journal::RetentionFloor;
 use streamcast_proto::{JournalStreamMetadata, Schema, is_s3_uri, split_s3_uri};
 use streamcast_sys::{StreamCounters, is_missing_or_empty};
 use streamcast_table::{
@@ -72,7 +73,9 @@ pub(crate) struct StreamMaintenanceState {
     /// Whether `data_dir` is inside the stream's directory, and that directory had metadata at registration.
     pub seals_in_data_root: bool,
     pub replay_published: AtomicBool,
-    pub first_offset: i64,
+    /// Raised just before the stream metadata records an expiry, so that no read still has rows which that hides.
+    pub retention_floor: RetentionFloor,
+    pub is_retired: bool,
     /// End of the last finished log without timestamps. Replays cannot read it, or any log before it.
     pub untimed_end: Option<i64>,
     pub history: ReplayHistory,
@@ -203,7 +206,8 @@ impl StreamMaintenanceState {
             domain: context.domains.of_table(&record.name, &location),
             location,
             replay_published: AtomicBool::new(stream.replay_published),
-            first_offset,
+            retention_floor: RetentionFloor::new(first_offset),
+            is_retired,
             untimed_end,
             history: ReplayHistory::default(),
             counters: Arc::clone(&stream.counters),

@@ -110,11 +110,7 @@ pub(crate) fn start(
                 // pass.
                 swept = None;
             }
-            let requested = stream.retention_due.swap(false, Relaxed);
-            // When a failed cleanup run is retried, apply retention again unless retention itself is failing; in that
-            // case it is retried at its own interval.
-            let was_skipped = is_retry && !stream.counters.lake.is_failing(cleanup::RETENTION_TASK);
-            let retain = is_due(&mut retained, retention_interval(&stream)) || requested || was_skipped;
+            let retain = is_retention_due(&stream, &mut retained, is_retry);
             let stop_signal = stop_signal.clone();
             async move {
                 context.evict_journal(&stream, &*stream.view(&context.catalog)?);
@@ -144,7 +140,7 @@ pub(crate) fn start(
 }
 
 /// Spawns the task that purges erased rows, syncs metadata and collects garbage in finished logs. It also runs for
-/// streams with `maintain` off.
+/// streams with `maintain` off. It applies the retention of a retired stream, which has no other task.
 pub(crate) fn start_purging(
     context: &Arc<SharedMaintenanceResources>,
     stream: &Arc<StreamMaintenanceState>,
@@ -155,12 +151,14 @@ pub(crate) fn start_purging(
     let collect_every = expire_every(stream);
     let mut collect_finished = None;
     let mut checked = None;
+    let mut retained = None;
     let mut swept = Some(Instant::now());
     spawn_periodic(context, stream, stop, PURGE_TASK, every.clean_every, move |context, stream, is_retry| {
         let check = is_due(&mut checked, check_every) || is_retry;
         let sweep =
             is_due(&mut swept, check_every * PURGE_CHECKS_PER_SWEEP) || stream.sweep_due.load(Relaxed) || is_retry;
         let collect_finished = is_due(&mut collect_finished, collect_every);
+        let retain = stream.is_retired && is_retention_due(&stream, &mut retained, is_retry);
         async move {
             if !stream.settings.maintain {
                 // With background maintenance disabled for the stream, no other task updates the journal size and lag
@@ -181,6 +179,9 @@ pub(crate) fn start_purging(
                 stream.holes_dirty.set();
             }
             metadata_sync::publish_holes(&context, &stream).await?;
+            if retain {
+                cleanup::apply_retention(&context, &stream).await;
+            }
             if collect_finished {
                 cleanup::delete_expired(&context, &stream).await;
                 finished_tables::collect_garbage(&context, &stream).await;
@@ -190,7 +191,9 @@ pub(crate) fn start_purging(
                 (false, true) => ObsoleteFileCleanupLevel::ExpireSnapshots,
                 (false, false) => ObsoleteFileCleanupLevel::Skip,
             };
-            if purging::purge(&context, &stream, action).await? {
+            if purging::purge(&context, &stream, action).await?
+                || (stream.is_retired && stream.retention_due.load(Relaxed))
+            {
                 stream.record_activity();
             }
             stream.measure_files(&context.catalog);
@@ -211,6 +214,15 @@ async fn wait_for_stop(stream: &StreamMaintenanceState, mut stop: watch::Receive
 fn expire_every(stream: &StreamMaintenanceState) -> Duration {
     let every = stream.settings.snapshot_retention / EXPIRIES_PER_RETENTION;
     every.clamp(*EXPIRY_INTERVAL_RANGE.start(), *EXPIRY_INTERVAL_RANGE.end())
+}
+
+/// Whether a pass must apply retention, which was last due at `last`.
+fn is_retention_due(stream: &StreamMaintenanceState, last: &mut Option<Instant>, is_retry: bool) -> bool {
+    let requested = stream.retention_due.swap(false, Relaxed);
+    // When a failed pass is retried, apply retention again unless retention itself is failing; in that case it is
+    // retried at its own interval.
+    let was_skipped = is_retry && !stream.counters.lake.is_failing(cleanup::RETENTION_TASK);
+    is_due(last, retention_interval(stream)) || requested || was_skipped
 }
 
 fn retention_interval(stream: &StreamMaintenanceState) -> Duration {

@@ -73,7 +73,9 @@ impl TableMaintenanceService {
         for _ in 0..MAX_ATTEMPTS {
             let Some((record, _)) = context.read_journal(|reader| Ok(reader.stream(stream)?))? else { return Ok(None) };
             let metadata = self.metadata_of(&record)?;
-            let snapshot = self.capture(&metadata, &lease, max_copy_bytes);
+            // Replays stop returning rows just before the metadata shows their expiry.
+            let floor = metadata.first_offset().max(self.retention_floor(record.id).get());
+            let snapshot = self.capture(&metadata, floor, &lease, max_copy_bytes);
             // An error counts only if no migration or retention pass can have caused it.
             if self.metadata_of(&record)? == metadata {
                 return snapshot;
@@ -95,6 +97,7 @@ impl TableMaintenanceService {
     fn capture(
         &self,
         metadata: &StreamMetadata,
+        floor: i64,
         lease: &Arc<ReadLease>,
         max_copy_bytes: usize,
     ) -> Result<Option<StreamReadSnapshot>, MaintenanceError> {
@@ -112,7 +115,7 @@ impl TableMaintenanceService {
             finished_logs.push(log_snapshot(&log.schema, self.finished_files(metadata, log)?, log.start_offset)?);
         }
         let view = self.view_of(metadata, &live.name);
-        let live_log =
+        let mut live_log =
             log_snapshot(&live.schema, view.as_deref().map(data_files).unwrap_or_default(), live.start_offset)?;
         let sealed_end = view.map_or(i64::MIN, |view| view.sealed_end).max(live.start_offset);
         let unsealed = context.read_journal(|reader| {
@@ -133,7 +136,9 @@ impl TableMaintenanceService {
             check_coverage(stream, &snapshot.files, log.start_offset..log.end_offset, &holes, true)?;
         }
         check_coverage(stream, &live_log.files, live.start_offset..unsealed.offsets().start, &holes, false)?;
-        let floor = metadata.sealed_logs.first().map_or(live.start_offset, |log| log.start_offset);
+        for log in finished_logs.iter_mut().chain([&mut live_log]) {
+            log.files.retain(|file| file.end > floor);
+        }
         let (offsets, lease) = (floor..unsealed.offsets().end, Arc::clone(lease));
         Ok(Some(StreamReadSnapshot { offsets, holes, finished_logs, live_log, unsealed, lease }))
     }

@@ -79,10 +79,15 @@ impl PubSubSessionHandler {
             replay.next = next;
             return self.next_page(engine, id);
         }
+        let floor = session.stream.retention_floor.get();
         match page {
             ReplayPage::Failed(detail) if session.stream.is_replica => {
                 tracing::info!(detail, stream = session.stream.name, "a replay must continue on the leader");
                 self.close(engine, id, &WebSocketCloseReason::LeaderUnavailable);
+            }
+            ReplayPage::Failed(_) if replay.next < floor => {
+                let reason = WebSocketCloseReason::Evicted { offset: replay.next, earliest: floor };
+                self.close(engine, id, &reason);
             }
             ReplayPage::Failed(detail) if session.stream.is_relayed() => {
                 tracing::debug!(detail, stream = session.stream.name, "cannot continue a replay upstream");

@@ -155,10 +155,7 @@ impl OfflineDataRoot {
         if dry_run {
             let outcome = self.preview_retention(stream, RetentionUpdate::default())?;
             messages.extend(describe_outcome(&outcome, "would be"));
-            if matches!(outcome, RetentionOutcome::Deleted { .. })
-                && !current.metadata.retention.is_unlimited()
-                && !retired
-            {
+            if matches!(outcome, RetentionOutcome::Deleted { .. }) && !current.metadata.retention.is_unlimited() {
                 messages.push("rows that have exceeded the retention period since then would be expired".to_owned());
             }
             let (swept, local_orphans) = self.lake.sweep(stream, true)?;

@@ -1,5 +1,5 @@
-//! Searches the rows that an erasure by filter does not find by replay: finished logs and rows that exist only in the
-//! table (docs/reference/http-api.md#erasures).
+//! Searches the rows that an erasure by filter does not find by replay: finished logs, rows that exist only in the
+//! table, and expired rows that are not deleted yet (docs/reference/http-api.md#erasures).
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use tokio::runtime::Handle;
 
 use super::finished_logs;
 use crate::boxed::boxed;
+use crate::catalog::ParquetFileEntry;
 use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::file_source::open_source;
@@ -39,7 +40,9 @@ pub(crate) async fn find_unreplayable(
         context.read_journal(|reader| {
             for log in &logs {
                 let view = log.view(&context.catalog)?;
-                let replayed = replayable_filter(log);
+                let is_replayable = replayable_filter(log);
+                let floor = log.retention_floor.highest();
+                let replayed = |file: &ParquetFileEntry| is_replayable(file) && file.start >= floor;
                 let filter = filter.for_earlier_log(log.layout.schema());
                 for file in view.files.iter().filter(|file| log.log != current.log || !replayed(file)) {
                     let source = open_source(&context.store, Some(&handle), file)?;

@@ -20,7 +20,9 @@ use tokio::time::timeout;
 
 use super::eviction::deadline_us;
 use crate::catalog::{LogFileListView, ParquetFileOrigin, TrashEntry};
-use crate::lifecycle::{LifecycleError, RetentionOutcome, delete_expired_files, expire_rows, read_retention};
+use crate::lifecycle::{
+    DataRootStorageHandles, LifecycleError, RetentionOutcome, delete_expired_files, expire_rows, read_retention,
+};
 use crate::maintenance::consistency::startup_check::check_before_metadata_write;
 use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
@@ -271,10 +273,11 @@ pub(crate) async fn apply_retention(context: &Arc<SharedMaintenanceResources>, s
     // Lock out compaction, purging and publishing while retention computes the first offset to keep.
     let _rewrite_guard = stream.rewrite_lock.lock().await;
     let _table = stream.table.lock().await;
-    report_retention(stream, RETENTION_TASK, expire_rows(context.storage(), &stream.name, now_us()).await);
+    let storage = DataRootStorageHandles { retention_floor: Some(&stream.retention_floor), ..context.storage() };
+    report_retention(stream, RETENTION_TASK, expire_rows(storage, &stream.name, now_us()).await);
 }
 
-/// Deletes expired files whose grace period has ended, also for retired streams. Errors are logged and retried on the
+/// Deletes expired files whose grace period has ended. Errors are logged and retried on the
 /// next pass.
 pub(crate) async fn delete_expired(context: &Arc<SharedMaintenanceResources>, stream: &Arc<StreamMaintenanceState>) {
     let _rewrite_guard = stream.rewrite_lock.lock().await;

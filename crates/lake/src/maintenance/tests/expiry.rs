@@ -57,11 +57,15 @@ fn expire_into_second_file(root: &OfflineDataRoot) {
 }
 
 #[test]
-fn floor_is_first_unexpired_row_and_its_file_stays_replayable() {
+fn replays_start_at_the_floor_although_its_file_has_earlier_rows() {
     for sort_by in [&[][..], &["id"]] {
         let dir = tempfile::tempdir().expect("a directory");
         expire_into_second_file(&root_with_short_retention(dir.path(), sort_by));
-        assert_eq!(fixture(dir.path(), sort_by, None, true).replay(101, 4_096), offsets(101..301));
+        let env = fixture(dir.path(), sort_by, None, true);
+        let evicted = ReplayDecision::Refuse(ReplayRefusal::Evicted { offset: 150, earliest: 151 });
+        assert_eq!([env.resolve(0), env.resolve(150)], [ReplayDecision::Serve { start: 151 }, evicted]);
+        assert!(matches!(env.page(&env.readers(), 150, 4_096), ReplayPage::Failed(_)));
+        assert_eq!(env.replay(151, 4_096), offsets(151..301));
     }
 }
 
@@ -124,16 +128,15 @@ fn rolled_back_table_does_not_expire_its_whole_log() {
 }
 
 #[test]
-fn retired_stream_expires_nothing_until_revived() {
+fn retired_stream_expires_and_can_be_revived() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut root = root_with_short_retention(dir.path(), &[]);
     root.retire("t").expect("retired");
-    for now_us in [FIRST_FRAME_US + 3, i64::MAX] {
-        let cut = root.lake().block_on(expire_rows(root.lake().context().storage(), "t", now_us)).expect("a pass");
-        assert_eq!([cut, previewed(&root, now_us), pass(&root, now_us)], [const { RetentionOutcome::Unchanged }; 3]);
-    }
-    root.revive("t").expect("revived");
-    assert_eq!(pass(&root, FIRST_FRAME_US + 3), expired_to(151));
+    expire_into_second_file(&root);
+    let storage = root.lake().storage();
+    let all = root.lake().block_on(expire_rows(storage, "t", FIRST_FRAME_US + 2 * HOUR_US)).expect("a pass");
+    assert_eq!(all, expired_to(301));
+    assert_eq!(root.revive("t").expect("revived").start_offset, 301);
 }
 
 #[test]

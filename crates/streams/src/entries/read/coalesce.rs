@@ -85,7 +85,7 @@ pub(crate) enum ReadCacheValidityCondition {
     /// stream's hole count (offsets without a row), so erasing rows invalidates the result.
     Tick(Instant, i64),
     /// A cached read of older rows, which later inserts cannot affect. The integer is the stream's hole count (offsets
-    /// without a row), so erasing rows invalidates the result; retention does not.
+    /// without a row), so erasing rows invalidates the result.
     Past(i64),
 }
 
@@ -93,8 +93,10 @@ pub(crate) enum ReadCacheValidityCondition {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReadCacheKey {
     pub stream: u32,
-    /// Lowest readable offset of the stream. It is part of the cache key because a schema migration changes it.
+    /// First offset of the stream's current log, so that a schema migration invalidates the result.
     pub floor: Option<i64>,
+    /// First offset that has not expired, so that an expiry invalidates the result.
+    pub retention_floor: i64,
     pub after: i64,
     pub snapshot: ReadCacheValidityCondition,
     pub limit: usize,
@@ -255,6 +257,7 @@ mod tests {
         ReadCacheKey {
             stream: 1,
             floor: None,
+            retention_floor: 1,
             after: 3,
             snapshot: ReadCacheValidityCondition::End(until),
             limit: 10,

@@ -93,6 +93,7 @@ impl ReadRequest {
         Some(ReadCacheKey {
             stream: stream.journal_id,
             floor: stream.served.floor,
+            retention_floor: stream.served.retention_floor.get(),
             after,
             snapshot,
             limit: self.limit,
