@@ -303,8 +303,6 @@ class AdvanceRetentionFloor(CommandCase):
 
     schema = B
     more = [(ROWS + 1, ROWS + 1)]
-    # The broker replays a row below the floor until that row is deleted.
-    ahead = -1
 
     def load(self, rows):
         path = self.sandbox.live / "more.ndjson"
@@ -331,8 +329,6 @@ class AdvanceRetentionFloor(CommandCase):
 
 class DeleteExpiredFiles(AdvanceRetentionFloor):
     """Retention, phase two: expired files are deleted after the grace period, and a newer file is kept."""
-
-    ahead = 0
 
     def prepare(self):
         super().prepare()

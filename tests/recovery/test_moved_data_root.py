@@ -308,7 +308,7 @@ class MovedDataRoot(AsyncTestCase):
         await eventually(lambda: not remains.exists(), "the deletion did not finish")
         self.assertEqual(published(broker), [7])
 
-    async def test_rows_cut_off_by_retention_can_still_be_replayed_and_erased_after_a_restore(self):
+    async def test_rows_cut_off_by_retention_stay_hidden_and_can_be_erased_after_a_restore(self):
         broker = await self.with_rows()
         broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
         await broker.start()
@@ -323,7 +323,7 @@ class MovedDataRoot(AsyncTestCase):
         await broker.start()
         peer, greeting = await broker.attach("r", "?offset=0")
         peer.close()
-        self.assertEqual(greeting["replay"][0], 4)
+        self.assertEqual(greeting["replay"][0], 6)
         answer = await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":4}}')
         self.assertEqual(json.loads(answer.text)["erased"], 1)
         self.assertEqual(json.loads((await http(broker.port, "GET", "/v1/streams/r")).text)["entryCount"], 3)

@@ -9,7 +9,7 @@ import pyarrow.ipc
 import websockets
 
 from relay.relay_case import RelayTestCase, offsets, poll, take, until_closed
-from support.broker import A, Closed, stream, with_timeout
+from support.broker import A, Closed, stream, wait_for_metric, with_timeout
 
 
 def rfc3339(time_us: int) -> str:
@@ -204,10 +204,26 @@ class Delivery(RelayTestCase):
         for peer in live, *resumed[1:]:
             self.assertEqual(offsets(await take(peer, 1)), [7])
 
+    async def test_expired_rows_leave_the_cache_of_the_edge(self):
+        origin = await self.origin(stream("r", A, max_replay=None))
+        origin.config["maintenance"] = {"clean_every": 0.1, "publish_every": 0.1, "flush_every": 0.1}
+        await origin.restart()
+        edge = await self.relay(await self.relay(origin))
+        live, _ = await self.subscribe(edge, "?progress")
+        await self.publish(origin, 1, 3)
+        await self.reached(edge, 4)
+        await wait_for_metric(origin, 'streamcast_stream_published_end_offset{stream="r"}', lambda end: end == 4)
+        await asyncio.sleep(1.1)
+        await self.call(origin, "PUT", "/v1/streams/r/retention", {"maxAgeS": 1})
+        while b'"retention_floor":4' not in (await take(live, 1))[0]:
+            pass
+        self.assertEqual((await self.refusal(edge, "?offset=1"))[0], 4416)
+        self.assertEqual((await self.subscribe(edge, "?offset=0"))[1]["replay"], [4, 4])
+
     async def test_progress_messages_describe_the_stream(self):
         origin = await self.origin()
         await self.publish(origin, 1, 2)
         await self.call(origin, "POST", "/v1/streams/r/erasures", {"where": {"id": 2}})
-        progress = {"end_offset": 4, "rows_end": 2, "log_start": None, "schema_start": None, "silence_us": 0}
+        progress = {"end_offset": 4, "rows_end": 2, "log_start": None, "schema_start": None, "retention_floor": 1, "silence_us": 0}
         self.assertEqual(list(map(json.loads, await self.frames_of(origin, 2, "?progress"))), [{"progress": progress}] * 2)
         self.assertEqual((await self.refusal(origin, "?progress&publish"))[0], 4400)

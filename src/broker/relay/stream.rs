@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use streamcast_client::RowFrame;
+use streamcast_journal::RetentionFloor;
 use streamcast_proto::{EncodedFrameBatch, GreetingFrame, OPCODE_TEXT, Schema, push_frame, timestamp_of_frame};
 use streamcast_session::{ServedStream, SessionInboxMessage, ShardInterest, send_commit};
 use streamcast_streams::{ServedStreamConstructorArgs, served_stream, stream_settings};
@@ -77,6 +78,7 @@ impl RelayedStream {
             metadata: greeting.metadata.clone().zip(greeting.metadata_hint.clone()),
             floor: progress.log_start,
             first_offset_fitting: progress.schema_start,
+            retention_floor: RetentionFloor::new(progress.retention_floor.unwrap_or_default()),
             ..served_stream(&declared, settings, index, node.inboxes.len(), parts)
         });
         let stream = Arc::new(Self {
@@ -195,6 +197,15 @@ impl RelayedStream {
         let block = EncodedFrameBatch { end_offset: Some(end), erased_offsets, ..EncodedFrameBatch::default() };
         node.table.announce_erasure(&self.served, &block);
         self.distribute(node, block);
+    }
+
+    /// Takes over the upstream server's retention floor, and discards the cached rows if some may have expired.
+    pub(super) fn set_retention_floor(&self, node: &RelayNode, floor: i64) {
+        let previous = self.served.retention_floor.get();
+        self.served.retention_floor.set(floor);
+        if floor > previous {
+            self.discard_rows(node);
+        }
     }
 
     fn discard_rows(&self, node: &RelayNode) {

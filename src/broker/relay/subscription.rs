@@ -191,6 +191,9 @@ impl UpstreamSubscription {
             let received = self.receive(stream, &mut connection, &mut rows, &mut rows_at_report).await;
             stream.append(&self.node, &mut rows);
             rows.frames.shrink_to(2 * MAX_BLOCK_BYTES);
+            if let Some(floor) = connection.progress.retention_floor {
+                stream.set_retention_floor(&self.node, floor);
+            }
             if let Some((frontier, rows_end)) = stream.frontier().zip(connection.progress.rows_end) {
                 let end = connection.progress.skip_empty_offsets(frontier);
                 if end > frontier {

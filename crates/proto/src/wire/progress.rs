@@ -24,6 +24,8 @@ pub struct StreamProgress {
     pub log_start: Option<i64>,
     /// Offset from which all rows fit the current schema, if earlier rows may not.
     pub schema_start: Option<i64>,
+    /// Offset below which the rows have expired; `None` for a live-only stream.
+    pub retention_floor: Option<i64>,
     /// Time since the sender last heard from the stream's origin, in microseconds; 0 on the origin.
     pub silence_us: u64,
 }

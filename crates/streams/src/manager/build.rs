@@ -318,6 +318,7 @@ pub fn served_stream(
         created_us: record.map_or(0, |record| record.created_us),
         floor: record.and_then(|record| record.floor),
         first_offset_fitting: parts.metadata.as_ref().and_then(|metadata| metadata.first_offset_fitting),
+        retention_floor: parts.metadata.as_ref().map(|metadata| metadata.retention_floor.clone()).unwrap_or_default(),
         retired: parts.metadata.as_ref().and_then(|metadata| metadata.retired),
         key_index: parts.metadata.as_ref().and_then(|metadata| metadata.key_index.clone()),
         metadata: parts.metadata.map(|metadata| metadata.uris),

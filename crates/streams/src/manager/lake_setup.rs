@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use streamcast_config::{self as config, BrokerConfig, ConfigKey, StreamConfig};
-use streamcast_journal::{JOURNAL_FILE, Journal, JournalAccess};
+use streamcast_journal::{JOURNAL_FILE, Journal, JournalAccess, RetentionFloor};
 use streamcast_lake::{
     DataLossReport, DataRoot, LifecycleError, MaintenanceRuntimeSettings, MaintenanceSettings, MetadataBackend,
     MetadataInitOptions, MetadataStore, MigrationOutcome, OfflineDataRoot, OfflineStreamSettings,
@@ -31,7 +31,8 @@ pub struct StreamMetadataSummary {
     /// Retirement time in Unix microseconds and the final end offset, if the stream is retired.
     pub retired: Option<(i64, i64)>,
     /// Offset from which all rows fit the current schema, if earlier rows may not.
-    pub first_offset_fitting: Option<i64>,
+    pub(crate) first_offset_fitting: Option<i64>,
+    pub(crate) retention_floor: RetentionFloor,
     /// Index of the latest row per key, if the stream has a key.
     pub key_index: Option<Arc<KeyIndex>>,
 }
@@ -42,6 +43,7 @@ impl StreamMetadataSummary {
         Self {
             uris: metadata_uris(root, metadata),
             first_offset_fitting: metadata.first_offset_fitting(schema),
+            retention_floor: RetentionFloor::new(metadata.first_offset()),
             key_index: None,
             retired: metadata.retirement.as_ref().map(|retirement| (retirement.at, retirement.end_offset)),
         }
@@ -101,7 +103,11 @@ impl StreamMaintenanceRegistrar<'_> {
             counters: Arc::clone(counters),
         })?;
         let summary = StreamMetadataSummary::new(self.root, &metadata, schema);
-        Ok(StreamMetadataSummary { key_index: self.key_index(record, schema, metadata.key, counters), ..summary })
+        Ok(StreamMetadataSummary {
+            retention_floor: lake.retention_floor(record.id),
+            key_index: self.key_index(record, schema, metadata.key, counters),
+            ..summary
+        })
     }
 
     fn key_index(
