@@ -67,6 +67,7 @@ mod websocket;
 mod wire;
 
 pub use diagnostic::{DiagnosticDisplayExt, TypeErasedDiagnostic};
+pub use filter::column_history::ColumnHistory;
 pub use filter::compile::CompiledFilter;
 pub use filter::conflation_key::{ConflationKey, UnknownKeyColumn};
 pub use filter::field_path::FieldPath;

@@ -1,9 +1,10 @@
 //! Evaluates `where=` filters directly on canonical row JSON (docs/reference/protocol.md#filters).
 
 use std::cell::LazyCell;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use super::field_path::{FieldPath, quoted};
+use super::column_history::ColumnHistory;
+use super::field_path::quoted;
 use super::operand::is_huge;
 use super::parse::{FilterError, ParsedRowFilter};
 use super::term::FilterTerm;
@@ -66,6 +67,18 @@ impl CompiledFilter {
     /// [`FilterError::TooMany`] if a limit is exceeded, otherwise [`FilterError::Column`] for the first invalid term
     /// (docs/reference/protocol.md#filters).
     pub fn compile(filter: &ParsedRowFilter, schema: Option<&Schema>) -> Result<CompiledFilter, FilterError> {
+        Self::compile_with_history(filter, schema, &ColumnHistory::default())
+    }
+
+    /// Like [`CompiledFilter::compile`], and also accepts the columns of the stream's earlier logs.
+    ///
+    /// # Errors
+    /// As [`CompiledFilter::compile`], or if the filter names a column by both its former and its current name.
+    pub fn compile_with_history(
+        filter: &ParsedRowFilter,
+        schema: Option<&Schema>,
+        history: &ColumnHistory,
+    ) -> Result<CompiledFilter, FilterError> {
         if filter.terms.iter().map(|(_, value)| count_huge_numbers(value)).sum::<usize>() > MAX_HUGE_NUMBERS {
             return Err(FilterError::TooMany(MAX_HUGE_NUMBERS, "numbers with more than 38 digits"));
         }
@@ -78,8 +91,13 @@ impl CompiledFilter {
         }
         let invalid = |column: &str, reason| FilterError::Column { column: column.to_owned(), reason };
         let mut fields = Vec::with_capacity(filter.terms.len());
+        let mut resolved_names = HashSet::new();
         for (name, value) in &filter.terms {
-            fields.push(FieldPath::resolve_field(name, schema).ok_or_else(|| invalid(name, "no such column"))?);
+            let (path, field) = history.resolve(name, schema).ok_or_else(|| invalid(name, "no such column"))?;
+            if !resolved_names.insert(path.name().to_owned()) {
+                return Err(invalid(name, "the filter also names it in another case"));
+            }
+            fields.push((path, field));
             FilterTerm::check_shape(value).map_err(|reason| invalid(name, reason))?;
         }
         let mut terms = Vec::with_capacity(filter.terms.len());

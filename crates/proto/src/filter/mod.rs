@@ -1,5 +1,6 @@
 //! Subscriber filters, projections and conflation keys, evaluated directly on canonical JSON rows.
 
+pub(crate) mod column_history;
 mod comparison;
 pub(crate) mod compile;
 pub(crate) mod conflation_key;
