@@ -106,6 +106,6 @@ class RangeTestCase(unittest.TestCase):
         self.assertEqual(process.returncode, code, errors)
         return errors if code else out
 
-    def migrate(self, columns: dict, code: int = 0) -> str:
+    def migrate(self, columns: dict, code: int = 0, name: str = "t") -> str:
         (self.broker.home / "next.json").write_text(json.dumps({"type": "object", "properties": columns, "required": ["id"]}))
-        return self.command("migrate", "t", "--schema", "next.json", code=code)
+        return self.command("migrate", name, "--schema", "next.json", code=code)

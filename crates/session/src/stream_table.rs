@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender};
 use streamcast_journal::RetentionFloor;
-use streamcast_proto::{OffsetQueryParam, ReplayStartPosition, Schema};
+use streamcast_proto::{
+    ColumnHistory, CompiledFilter, FilterError, OffsetQueryParam, ParsedRowFilter, ReplayStartPosition, Schema,
+};
 use streamcast_seek::KeyIndex;
 use streamcast_sys::{BudgetReservation, ChangeSignal, MemoryConsumer, SharedMemoryBudget, StreamCounters};
 
@@ -61,6 +63,8 @@ pub struct ServedStream {
     pub name: String,
     /// Row schema; `None` for a stream that accepts any JSON object.
     pub schema: Option<Schema>,
+    /// The columns of earlier rows that `schema` lacks.
+    pub column_history: ColumnHistory,
     /// Numeric id of the stream in the journal; `None` for a live-only stream.
     pub journal_id: Option<u32>,
     /// UUID of a durable stream.
@@ -115,6 +119,14 @@ impl ServedStream {
     #[must_use]
     pub fn key(&self) -> &[String] {
         self.key_index.as_ref().map_or(&[], |index| index.columns())
+    }
+
+    /// Compiles a filter, which may name any column that the stream's rows have.
+    ///
+    /// # Errors
+    /// As [`CompiledFilter::compile_with_history`].
+    pub fn compile_filter(&self, filter: &ParsedRowFilter) -> Result<CompiledFilter, FilterError> {
+        CompiledFilter::compile_with_history(filter, self.schema.as_ref(), &self.column_history)
     }
 
     /// Returns the position at which a subscription with `offset` starts.
@@ -314,6 +326,7 @@ impl ServedStreamsSnapshot {
         next.streams[stopped.index as usize] = Arc::new(ServedStream {
             name: stopped.name.clone(),
             schema: None,
+            column_history: ColumnHistory::default(),
             stream_id: stopped.stream_id.clone(),
             retention_floor: stopped.retention_floor.clone(),
             metadata: None,

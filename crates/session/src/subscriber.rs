@@ -526,7 +526,7 @@ fn feed_selector(
         WebSocketCloseReason::BadRequest { detail: error.to_string() }
     }
     let schema = hub.stream.schema.as_ref();
-    let predicate = filter.map(|filter| CompiledFilter::compile(filter, schema)).transpose().map_err(refuse)?;
+    let predicate = filter.map(|filter| hub.stream.compile_filter(filter)).transpose().map_err(refuse)?;
     let conflation = |conflate: &ConflationQueryParams| {
         let interval = Duration::from_millis(conflate.every_ms.into());
         ConflationKey::new(&conflate.columns, schema).map(|key| Arc::new(ConflationSpec { key, interval }))

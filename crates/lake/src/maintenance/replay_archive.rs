@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use arrow::array::AsArray as _;
 use arrow::datatypes::Int64Type;
 use streamcast_journal::{ArchiveReadError, RowArchive, RowVisitor, UnreadableRows};
-use streamcast_proto::{DiagnosticDisplayExt as _, split_s3_uri};
+use streamcast_proto::{ColumnHistory, DiagnosticDisplayExt as _, split_s3_uri};
 use streamcast_table::{ParquetCodecError, ParquetRowReader, TableLayout};
 use tokio::runtime::Handle;
 
@@ -96,6 +96,8 @@ struct ReplayFileCursor {
     end: i64,
     file: Arc<ParquetFileEntry>,
     rows: ParquetRowReader,
+    /// See [`ReplayableLog::renames`].
+    renames: Option<Arc<ColumnHistory>>,
     /// Whether the replay has read more than one page through this cursor.
     is_resumed: bool,
 }
@@ -273,14 +275,14 @@ impl ParquetReplayReader {
         for _ in 0..MAX_ATTEMPTS {
             let Some((state, source)) = self.locate_file(stream, from)? else { return Ok(None) };
             let Ok(file) = source.file() else { continue };
-            let layout = match &source {
-                ArchivedRows::Finished(FinishedLogPosition::File(log, _)) => log.layout()?,
-                _ => &state.layout,
+            let (layout, renames) = match &source {
+                ArchivedRows::Finished(FinishedLogPosition::File(log, _)) => (log.layout()?, log.renames.clone()),
+                _ => (&state.layout, None),
             };
             match self.open(layout, file, from.max(source.range().0)) {
                 Ok(rows) => {
                     let (end, file) = (file.end, Arc::clone(file));
-                    return Ok(Some(ReplayFileCursor { stream, next: from, end, file, rows, is_resumed }));
+                    return Ok(Some(ReplayFileCursor { stream, next: from, end, file, rows, renames, is_resumed }));
                 }
                 // The Parquet file may have been compacted or evicted since it was looked up, so retry with the log's
                 // current file list.
@@ -319,7 +321,7 @@ fn reaches_history(stream: &StreamMaintenanceState, live: &LogFileListView, offs
 impl RowArchive for ParquetReplayReader {
     fn range_at_or_above(&self, stream: u32, offset: i64) -> Result<Option<(i64, i64)>, ArchiveReadError> {
         if let Some((state, _)) = self.view(stream).filter(|(state, view)| reaches_history(state, view, offset)) {
-            state.history.refresh(&self.context, &state.name)?;
+            state.history.refresh(&self.context, &state)?;
         }
         Ok(self.locate(stream, offset)?.map(|(_, rows)| rows.range()))
     }
@@ -370,13 +372,16 @@ impl RowArchive for ParquetReplayReader {
     ) -> Result<(), ArchiveReadError> {
         let (first, was_remote) = (from, self.is_remote(stream, from));
         let (mut from, mut is_resumed) = (from, false);
+        let mut respelled = Vec::new();
         while from < until {
             if from > first && !was_remote && self.is_remote(stream, from) {
                 return Ok(());
             }
             let Some(mut cursor) = self.cursor(stream, from, &mut is_resumed)? else { return Ok(()) };
             let (accepts_batches, coded) =
-                (visit.accepts_batches(), |error: ParquetCodecError| error.coded().to_string());
+                (visit.accepts_batches() && cursor.renames.is_none(), |error: ParquetCodecError| {
+                    error.coded().to_string()
+                });
             loop {
                 if accepts_batches && let Some(batch) = cursor.rows.peek_batch().map_err(coded)? {
                     let offsets = batch.column(0).as_primitive::<Int64Type>().values();
@@ -403,7 +408,13 @@ impl RowArchive for ParquetReplayReader {
                 if offset >= until {
                     return Ok(());
                 }
-                if !visit.row(offset, row.ts_us, row.line) {
+                let mut json = row.line;
+                if let Some(renames) = &cursor.renames {
+                    respelled.clear();
+                    renames.respell(json, &mut respelled);
+                    json = &respelled;
+                }
+                if !visit.row(offset, row.ts_us, json) {
                     self.context.cursors.save(cursor);
                     return Ok(());
                 }

@@ -3,10 +3,11 @@
 //! The catalog lists the files of a log that this data root finished or purged. After a restore it does not, so the
 //! first replay lists them from the log's Iceberg table.
 
+use std::cell::LazyCell;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use serde_json::Value;
-use streamcast_proto::{DiagnosticDisplayExt as _, copy_binary_encodings};
+use streamcast_proto::{ColumnHistory, DiagnosticDisplayExt as _, Schema, copy_binary_encodings, json};
 use streamcast_store::ObjectStoreClient;
 use streamcast_table::{DataFile, IcebergTable, ParquetCodecError, TableError, TableLayout};
 use tokio::runtime::Handle;
@@ -24,9 +25,11 @@ pub(crate) struct ReplayHistory(Mutex<Option<Arc<[Arc<ReplayableLog>]>>>);
 /// A finished log that replays can read.
 pub(crate) struct ReplayableLog {
     pub metadata: FinishedLogMetadata,
-    /// The log's schema with the live log's binary encodings. Clients decode all rows with the schema in the greeting,
-    /// so a value in an earlier encoding would silently decode to other bytes.
+    /// The log's schema with each column's latest binary encoding. Clients decode all rows with the schema in the
+    /// greeting, so a value in an earlier encoding would silently decode to other bytes.
     schema: Value,
+    /// Set if a later migration changed the case of a column's name. Filters, keys and clients know only the new one.
+    pub renames: Option<Arc<ColumnHistory>>,
     layout: OnceLock<Result<TableLayout, ParquetCodecError>>,
     /// Files listed from the table, in offset order.
     listed: OnceLock<Vec<Arc<ParquetFileEntry>>>,
@@ -45,17 +48,20 @@ impl ReplayHistory {
     pub(crate) fn refresh(
         &self,
         context: &SharedMaintenanceResources,
-        stream: &str,
+        stream: &StreamMaintenanceState,
     ) -> Result<Arc<[Arc<ReplayableLog>]>, String> {
-        let current = MetadataStore::read_local(&context.root, stream).map_err(|error| error.coded().to_string())?;
+        let current =
+            MetadataStore::read_local(&context.root, &stream.name).map_err(|error| error.coded().to_string())?;
         let metadata = current.ok_or("the stream metadata that lists the finished logs is missing")?.metadata;
         let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // A row frame needs a timestamp, which the logs of early Python servers do not have.
         let first = metadata.sealed_logs.iter().rposition(|log| !log.has_timestamps()).map_or(0, |last| last + 1);
-        let logs = metadata.sealed_logs.into_iter().skip(first).filter(|log| log.start_offset < log.end_offset);
+        let logs = metadata.sealed_logs.iter().skip(first).filter(|log| log.start_offset < log.end_offset);
+        let live = stream.layout.schema();
+        let history = LazyCell::new(|| Arc::new(metadata.column_history(live)));
         let logs = logs.map(|log| {
-            let known = cached.iter().flat_map(|logs| logs.iter()).find(|known| known.metadata == log);
-            known.cloned().unwrap_or_else(|| Arc::new(ReplayableLog::new(log, &metadata.live_log.schema)))
+            let known = cached.iter().flat_map(|logs| logs.iter()).find(|known| known.metadata == *log);
+            known.cloned().unwrap_or_else(|| Arc::new(ReplayableLog::new(log.clone(), live, &history)))
         });
         let logs: Arc<[_]> = logs.collect();
         *cached = Some(Arc::clone(&logs));
@@ -70,7 +76,7 @@ impl ReplayHistory {
         offset: i64,
     ) -> Result<Option<FinishedLogPosition>, String> {
         let cached = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let logs = cached.map_or_else(|| self.refresh(context, &stream.name), Ok)?;
+        let logs = cached.map_or_else(|| self.refresh(context, stream), Ok)?;
         for log in logs.iter().filter(|log| log.metadata.end_offset > offset) {
             // Prefer the catalog, which a purge keeps up to date while it replaces files.
             let view = context.catalog.find(&stream.name, &log.metadata.name).ok();
@@ -88,10 +94,19 @@ impl ReplayHistory {
 }
 
 impl ReplayableLog {
-    fn new(metadata: FinishedLogMetadata, live_schema: &Value) -> Self {
+    fn new(metadata: FinishedLogMetadata, live: &Schema, history: &Arc<ColumnHistory>) -> Self {
+        // A canonical schema is valid JSON.
+        let latest: Value = json::deserialize(history.all_columns().unwrap_or(live).canonical()).unwrap_or_default();
         let mut schema = metadata.schema.clone();
-        copy_binary_encodings(live_schema, &mut schema);
-        Self { metadata, schema, layout: OnceLock::new(), listed: OnceLock::new() }
+        let mut renames = None;
+        for (name, column) in schema.get_mut("properties").and_then(Value::as_object_mut).into_iter().flatten() {
+            let current_name = history.current_name(name);
+            if current_name.is_some() {
+                renames = Some(Arc::clone(history));
+            }
+            copy_binary_encodings(&latest["properties"][current_name.unwrap_or(name)], column);
+        }
+        Self { metadata, schema, renames, layout: OnceLock::new(), listed: OnceLock::new() }
     }
 
     /// Returns the layout with which the log's files are read.

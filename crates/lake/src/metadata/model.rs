@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use streamcast_proto::{RetentionPolicy, Schema, is_s3_uri, json};
+use streamcast_proto::{ColumnHistory, RetentionPolicy, Schema, is_s3_uri, json};
 use streamcast_table::OwnerFencingToken;
 
 use super::error::MetadataError;
@@ -89,7 +89,10 @@ impl FinishedLogMetadata {
     /// Whether every row of the log is a row of `live` once absent columns are null and dropped ones are removed.
     fn fits(&self, live: &Schema) -> bool {
         let Ok(own) = Schema::compile(&self.schema, true) else { return false };
-        let is_required = |name: &str| own.find(name).is_some_and(|position| !own.columns()[position].nullable);
+        let renamed = |name: &str| own.columns().iter().position(|column| column.name.eq_ignore_ascii_case(name));
+        let is_required = |name: &str| {
+            own.find(name).or_else(|| renamed(name)).is_some_and(|position| !own.columns()[position].nullable)
+        };
         live.is_any_object()
             || (!own.is_any_object() && live.columns().iter().all(|it| it.nullable || is_required(&it.name)))
     }
@@ -193,6 +196,14 @@ impl StreamMetadata {
     pub fn first_offset_fitting(&self, live: &Schema) -> Option<i64> {
         let mut with_rows = self.sealed_logs.iter().filter(|log| log.start_offset < log.end_offset);
         with_rows.rfind(|log| !log.fits(live)).map(|log| log.end_offset)
+    }
+
+    /// Returns how the columns of the earlier rows differ from the live log's schema `live`.
+    #[must_use]
+    pub fn column_history(&self, live: &Schema) -> ColumnHistory {
+        let with_rows = self.sealed_logs.iter().filter(|log| log.start_offset < log.end_offset);
+        let earlier: Vec<_> = with_rows.filter_map(|log| Schema::compile(&log.schema, true).ok()).collect();
+        ColumnHistory::new(&earlier, live)
     }
 
     /// Returns the retention floor: the stream's first offset that has not expired.

@@ -137,12 +137,12 @@ impl PageOfRows {
 }
 
 impl BatchApiStreamHandle {
-    /// Compiles a `where` filter against the stream's schema. Fails with 400 `invalid_where`.
+    /// Compiles a `where` filter against the columns of the stream's rows. Fails with 400 `invalid_where`.
     pub(crate) fn predicate(&self, text: &str) -> Result<Arc<CompiledFilter>, BatchApiError> {
         let invalid =
             |error: &dyn std::error::Error| BatchApiError::new(ErrorKind::Invalid, "invalid_where", error.to_string());
         let filter = ParsedRowFilter::parse(text).map_err(|error| invalid(&error))?;
-        CompiledFilter::compile(&filter, self.served.schema.as_ref()).map(Arc::new).map_err(|error| invalid(&error))
+        self.served.compile_filter(&filter).map(Arc::new).map_err(|error| invalid(&error))
     }
 
     /// Returns the refusal of a read that needs rows before `earliest`, the first offset that can be read.
