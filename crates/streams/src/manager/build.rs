@@ -312,6 +312,7 @@ pub fn served_stream(
         index,
         name: declared.name.clone(),
         schema: parts.schema.filter(|schema| !schema.is_any_object()),
+        column_history: parts.metadata.as_ref().map(|metadata| metadata.column_history.clone()).unwrap_or_default(),
         journal_id: record.map(|record| record.id),
         stream_id: record.map(|record| record.stream_id.clone()),
         first_offset: record.map_or(FIRST_OFFSET, |record| record.first_offset),

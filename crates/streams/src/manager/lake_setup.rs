@@ -12,7 +12,7 @@ use streamcast_lake::{
     SchemaMigrationStatus, StreamMaintenanceParams, StreamMetadata, TableMaintenanceService, ensure_metadata,
     metadata_uris,
 };
-use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, resolve_stream_key};
+use streamcast_proto::{ColumnHistory, DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, resolve_stream_key};
 use streamcast_seek::{KeyIndex, KeyIndexSpec};
 use streamcast_store::{S3Config, StoreConfig};
 use streamcast_sys::{StreamCounters, ThreadCpuAssignment};
@@ -32,6 +32,7 @@ pub struct StreamMetadataSummary {
     pub retired: Option<(i64, i64)>,
     /// Offset from which all rows fit the current schema, if earlier rows may not.
     pub(crate) first_offset_fitting: Option<i64>,
+    pub(crate) column_history: ColumnHistory,
     pub(crate) retention_floor: RetentionFloor,
     /// Index of the latest row per key, if the stream has a key.
     pub key_index: Option<Arc<KeyIndex>>,
@@ -43,6 +44,7 @@ impl StreamMetadataSummary {
         Self {
             uris: metadata_uris(root, metadata),
             first_offset_fitting: metadata.first_offset_fitting(schema),
+            column_history: metadata.column_history(schema),
             retention_floor: RetentionFloor::new(metadata.first_offset()),
             key_index: None,
             retired: metadata.retirement.as_ref().map(|retirement| (retirement.at, retirement.end_offset)),
