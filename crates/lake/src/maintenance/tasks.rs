@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use streamcast_proto::DiagnosticDisplayExt as _;
@@ -28,14 +29,9 @@ use super::scheduler::idle_interval;
 use super::stream_state::StreamMaintenanceState;
 use crate::boxed::boxed;
 
-/// Retry delays after consecutive failures. The last one repeats.
-const BACKOFF: [Duration; 5] = [
-    Duration::from_millis(500),
-    Duration::from_secs(1),
-    Duration::from_secs(2),
-    Duration::from_secs(5),
-    Duration::from_secs(10),
-];
+/// Bounds of the retry delay, which doubles with each consecutive failure.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(500);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Number of snapshot expiry runs per snapshot retention period.
 const EXPIRIES_PER_RETENTION: u32 = 12;
@@ -321,7 +317,7 @@ where
                     backoff.succeeded(&stream, task_name);
                     every
                 }
-                Err(error) => backoff.failed(&stream, task_name, &error).max(every.min(BACKOFF[0])),
+                Err(error) => backoff.failed(&stream, task_name, &error),
             };
         }
     })
@@ -353,10 +349,17 @@ async fn run_pass(pass: BoxFuture<'static, Result<(), MaintenanceError>>) -> Res
 }
 
 /// Counts a task's consecutive failures, to choose the retry delay and rate-limit warnings.
-#[derive(Default)]
 struct FailureBackoff {
     failures: usize,
+    delays: ExponentialBackoff,
     log_limiter: LogRateLimiter,
+}
+
+impl Default for FailureBackoff {
+    fn default() -> Self {
+        let delays = ExponentialBuilder::new().with_min_delay(MIN_RETRY_DELAY).with_max_delay(MAX_RETRY_DELAY);
+        Self { failures: 0, delays: delays.without_max_times().build(), log_limiter: LogRateLimiter::default() }
+    }
 }
 
 impl FailureBackoff {
@@ -378,7 +381,7 @@ impl FailureBackoff {
             );
         }
         self.failures += 1;
-        BACKOFF[(self.failures - 1).min(BACKOFF.len() - 1)]
+        self.delays.next().unwrap_or(MAX_RETRY_DELAY)
     }
 
     fn succeeded(&mut self, stream: &StreamMaintenanceState, task_name: &'static str) {
