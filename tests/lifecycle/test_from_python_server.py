@@ -123,6 +123,7 @@ async def restore_and_continue(scratch):
     offsets = list(await publish(server.port, [row(i) for i in range(1, 6)]))
     first = offsets[0]
     check(first > 2**40 and offsets == list(range(first, first + 5)), f"offsets {offsets}")
+    check(len(await replay(server.port, 41, 5)) == 5, "a subscriber that had read every old row cannot resume")
     await server.stop()
     BROKER.call("publish", "--root", str(server.root), "--stream", "r")
     await server.start()
