@@ -4,12 +4,12 @@
 use std::cmp::Ordering;
 use std::fmt;
 
-use super::exact_decimal::ExactDecimal;
 use super::field_path::unquoted;
 use super::operand;
-use crate::json::JsonValue;
+use crate::json::{JsonValue, is_long_float, unescaped};
 use crate::parse_timestamp_nanos;
 use crate::schema::ColumnDataType;
+use crate::value::ExactDecimal;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ComparisonOperator {
@@ -36,13 +36,16 @@ impl ComparisonOperator {
 /// The right-hand side of a comparison. Its variant determines how a row's value is read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ComparisonBound {
-    /// Compared with JSON numbers: integers with `exact`, and floats with the nearest `f64`.
+    /// Compared with JSON numbers: integers and long floats with `exact`, and other floats with the nearest `f64`.
     Number {
         exact: ExactDecimal<Box<[u8]>>,
         nearest_bits: u64,
         /// Order of the nearest `f64` relative to the bound, which decides when a row holds that very float.
         rounding: Ordering,
     },
+    /// The bits of an `f32`, compared with the values of a 32-bit float column. Both sides are rounded like a published
+    /// value, which also covers the rows from before the stream had a schema.
+    Float32(u32),
     /// Compared with the values of a decimal column.
     Decimal(ExactDecimal<Box<[u8]>>),
     /// Nanoseconds since the Unix epoch, compared with RFC 3339 strings.
@@ -105,6 +108,7 @@ impl fmt::Display for Comparison {
         write!(f, "{:?} ", self.operator)?;
         match &self.bound {
             ComparisonBound::Number { exact, .. } | ComparisonBound::Decimal(exact) => write!(f, "{exact}"),
+            ComparisonBound::Float32(bits) => write!(f, "{:e}", f32::from_bits(*bits)),
             ComparisonBound::Instant(nanos) => write!(f, "{nanos}"),
             ComparisonBound::Text(text) => write!(f, "{text:?}"),
         }
@@ -125,6 +129,12 @@ impl ComparisonBound {
             }
             (None | Some(Type::String), JsonValue::String(text)) => Ok(Self::Text(text.as_str().into())),
             (Some(Type::String), _) => Err("the bound must be a string"),
+            // Adding zero gives both zeros the same bits.
+            (Some(Type::Float32), _) if let Some(bound) = operand::float32(value) => {
+                Ok(Self::Float32((bound + 0.0).to_bits()))
+            }
+            (None, JsonValue::LongFloat { text, .. }) => Self::number(text),
+            (_, JsonValue::LongFloat { nearest, .. }) => Self::compile(&JsonValue::Float(*nearest), kind),
             (_, JsonValue::Float(value)) if value.fract() == 0.0 => Self::number(&operand::integer_digits(*value)),
             // No integer lies between a float with a fraction and its shortest decimal text.
             (_, JsonValue::Int(_) | JsonValue::BigInt(_) | JsonValue::Float(_)) => Self::number(&value.to_text()),
@@ -136,8 +146,8 @@ impl ComparisonBound {
     fn number(text: &str) -> Result<Self, &'static str> {
         let parsed = ExactDecimal::parse(text.as_bytes()).zip(text.parse::<f64>().ok());
         let (exact, nearest) = parsed.ok_or("the bound must be a number")?;
-        let integer = (nearest.fract() == 0.0).then(|| operand::integer_digits(nearest));
-        let rounded = integer.as_ref().and_then(|digits| ExactDecimal::parse(digits.as_bytes()));
+        let rounded = if nearest.fract() == 0.0 { operand::integer_digits(nearest) } else { format!("{nearest:e}") };
+        let rounded = ExactDecimal::parse(rounded.as_bytes());
         let rounding = rounded.map_or(Ordering::Equal, |rounded| rounded.compare(&exact));
         Ok(Self::Number { exact: exact.to_boxed(), nearest_bits: nearest.to_bits(), rounding })
     }
@@ -145,9 +155,16 @@ impl ComparisonBound {
     /// Orders the canonical JSON `value` relative to the bound. Returns `None` for a value of another type.
     fn order_of(&self, value: &[u8]) -> Option<Ordering> {
         match self {
-            Self::Number { nearest_bits, rounding, .. } if value.iter().any(|byte| matches!(byte, b'.' | b'e')) => {
+            Self::Number { exact, nearest_bits, rounding } if value.iter().any(|byte| matches!(byte, b'.' | b'e')) => {
                 let float: f64 = str::from_utf8(value).ok()?.parse().ok()?;
-                Some(float.partial_cmp(&f64::from_bits(*nearest_bits))?.then(*rounding))
+                match float.partial_cmp(&f64::from_bits(*nearest_bits))? {
+                    Ordering::Equal if is_long_float(value) => Some(ExactDecimal::parse(value)?.compare(exact)),
+                    order => Some(order.then(*rounding)),
+                }
+            }
+            Self::Float32(bits) => {
+                let float: f64 = str::from_utf8(value).ok()?.parse().ok()?;
+                (float as f32).partial_cmp(&f32::from_bits(*bits))
             }
             Self::Number { exact, .. } => Some(ExactDecimal::parse(value)?.compare(exact)),
             // A row that was stored before the stream had a schema may hold a JSON number.
@@ -156,24 +173,4 @@ impl ComparisonBound {
             Self::Text(bound) => Some(unescaped(unquoted(value)?).cmp(bound.bytes())),
         }
     }
-}
-
-/// Iterates over the UTF-8 bytes of a canonical JSON string without its quotes. Only ASCII characters are escaped.
-fn unescaped(text: &[u8]) -> impl Iterator<Item = u8> {
-    let mut bytes = text.iter().copied();
-    std::iter::from_fn(move || match bytes.next()? {
-        b'\\' => match bytes.next()? {
-            b'b' => Some(0x08),
-            b't' => Some(b'\t'),
-            b'n' => Some(b'\n'),
-            b'f' => Some(0x0c),
-            b'r' => Some(b'\r'),
-            b'u' => {
-                let mut digits = bytes.by_ref().take(4);
-                digits.try_fold(0, |code: u8, digit| Some(code << 4 | char::from(digit).to_digit(16)? as u8))
-            }
-            escaped => Some(escaped),
-        },
-        byte => Some(byte),
-    })
 }

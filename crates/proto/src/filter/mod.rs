@@ -4,7 +4,6 @@ pub(crate) mod column_history;
 mod comparison;
 pub(crate) mod compile;
 pub(crate) mod conflation_key;
-mod exact_decimal;
 pub(crate) mod field_path;
 pub(crate) mod filter_index;
 mod operand;

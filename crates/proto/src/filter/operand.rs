@@ -1,7 +1,7 @@
 //! Conversions of the values in a filter, shared by equality tests and comparisons.
 
-use super::exact_decimal::ExactDecimal;
 use crate::json::JsonValue;
+use crate::value::ExactDecimal;
 use crate::{EpochUnit, parse_timestamp_nanos};
 
 /// Numbers of at least this magnitude may overflow an `i128` and take up to 45 µs each to format, so a filter may
@@ -10,7 +10,7 @@ const HUGE_NUMBER_THRESHOLD: f64 = 1e38;
 
 pub(super) fn is_huge(value: &JsonValue) -> bool {
     match value {
-        JsonValue::Float(value) => value.abs() >= HUGE_NUMBER_THRESHOLD,
+        JsonValue::Float(value) | JsonValue::LongFloat { nearest: value, .. } => value.abs() >= HUGE_NUMBER_THRESHOLD,
         JsonValue::BigInt(digits) => digits.parse::<i128>().is_err(),
         _ => false,
     }
@@ -19,6 +19,17 @@ pub(super) fn is_huge(value: &JsonValue) -> bool {
 /// Prints an integral float as an exact decimal integer.
 pub(super) fn integer_digits(double: f64) -> String {
     if double.abs() < HUGE_NUMBER_THRESHOLD { (double as i128).to_string() } else { format!("{double:.0}") }
+}
+
+/// Rounds a number as a 32-bit float column does. The result is infinite if the number is out of range.
+pub(super) fn float32(value: &JsonValue) -> Option<f32> {
+    let double = match value {
+        JsonValue::Int(integer) => *integer as f64,
+        JsonValue::BigInt(digits) => digits.parse().ok()?,
+        JsonValue::Float(nearest) | JsonValue::LongFloat { nearest, .. } => *nearest,
+        _ => return None,
+    };
+    Some(double as f32)
 }
 
 /// Parses an RFC 3339 timestamp into nanoseconds since the Unix epoch.

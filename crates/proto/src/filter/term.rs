@@ -2,7 +2,8 @@
 //!
 //! Each value has one canonical text, except numbers: 1 equals `1`, `1.0` and `true`. For an equality test, a filter
 //! value is compiled to the set of texts equal to it, so matching is a byte comparison. Numeric equality is exact: a
-//! float text is included only if it equals the filter's number without rounding.
+//! float text is included only if it equals the filter's number without rounding, or is what a float column stores for
+//! that number.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -10,9 +11,9 @@ use std::collections::BTreeSet;
 use super::comparison::{Comparison, ComparisonOperator};
 use super::field_path::{FieldPath, quoted, unquoted};
 use super::operand::{self, integer_digits};
-use crate::json::{JsonValue, push_f64};
+use crate::json::{JsonValue, long_float, push_f64};
 use crate::schema::{BinaryTextEncoding, ColumnDataType, Schema};
-use crate::value::split_digits;
+use crate::value::{ExactDecimal, split_digits};
 use crate::{TIMESTAMP_RANGE_MICROS, parse_decimal, parse_timestamp, write_decimal, write_timestamp};
 
 /// A filter's condition on one field: the value must be in a given set, or satisfy all of the comparisons.
@@ -171,6 +172,16 @@ fn equal_texts(value: &JsonValue, kind: Option<&ColumnDataType>) -> Result<Vec<B
             vec![quote_with(|out| encoding.encode(&bytes, out))]
         }
         (_, JsonValue::String(text)) => vec![quoted(text)],
+        // The unrounded texts match the rows from before the stream had a schema.
+        (Some(ColumnDataType::Float32), _)
+            if let Some(stored) = operand::float32(value).filter(|it| it.is_finite()) =>
+        {
+            [number_texts(&JsonValue::Float(stored.into())), number_texts(value)].concat()
+        }
+        (Some(ColumnDataType::Float64), JsonValue::LongFloat { nearest, text }) => {
+            [number_texts(&JsonValue::Float(*nearest)), vec![text.as_bytes().into()]].concat()
+        }
+        (Some(_), JsonValue::LongFloat { nearest, .. }) => number_texts(&JsonValue::Float(*nearest)),
         _ => number_texts(value),
     })
 }
@@ -227,6 +238,13 @@ fn number_texts(value: &JsonValue) -> Vec<Box<[u8]>> {
         JsonValue::BigInt(digits) => (Some(digits.clone()), exact_double(digits)),
         JsonValue::Float(value) if value.fract() == 0.0 => (Some(integer_digits(*value)), Some(*value)),
         JsonValue::Float(value) => (None, Some(*value)),
+        JsonValue::LongFloat { text, .. } => {
+            let Some(digits) = ExactDecimal::parse(text.as_bytes()).and_then(|exact| exact.to_integer_text()) else {
+                return vec![text.as_bytes().into()];
+            };
+            let double = exact_double(&digits);
+            (Some(digits), double)
+        }
         _ => return Vec::new(),
     };
     let mut texts = Vec::new();
@@ -237,6 +255,7 @@ fn number_texts(value: &JsonValue) -> Vec<Box<[u8]>> {
         Some("1") => texts.push("true".as_bytes().into()),
         _ => {}
     }
+    texts.extend(integer.as_deref().and_then(long_float_text));
     texts.extend(integer.map(|digits| digits.into_bytes().into_boxed_slice()));
     if let Some(double) = double {
         let mut text = Vec::new();
@@ -244,6 +263,12 @@ fn number_texts(value: &JsonValue) -> Vec<Box<[u8]>> {
         texts.push(text.into());
     }
     texts
+}
+
+/// Returns the canonical text of a decimal integer that was published with a fraction, if a double would round it.
+fn long_float_text(digits: &str) -> Option<Box<[u8]>> {
+    let exact = long_float(digits.as_bytes(), digits.parse().ok()?)?;
+    Some(exact.to_float_text().into_bytes().into())
 }
 
 /// Converts a decimal integer to a float, if the float represents it exactly.

@@ -49,6 +49,11 @@ fn exact_decimal(value: &JsonValue) -> Option<(bool, String, i64)> {
         JsonValue::BigInt(digits) => digits.clone(),
         // 1080 decimal places print any `f64` exactly.
         JsonValue::Float(value) => format!("{value:.1080}"),
+        JsonValue::LongFloat { text, .. } => {
+            let (mantissa, exponent) = text.split_once('e').unwrap_or((text, "0"));
+            let (negative, digits, point) = exact_decimal(&JsonValue::BigInt(mantissa.to_owned()))?;
+            return Some((negative, digits, point + exponent.parse::<i64>().unwrap()));
+        }
         _ => return None,
     };
     let negative = text.starts_with('-');
@@ -66,6 +71,13 @@ fn equal(kind: Option<&ColumnDataType>, term: &JsonValue, value: &JsonValue) -> 
         let unscaled = |text: &str| crate::parse_decimal(text.as_bytes(), precision, scale);
         return unscaled(term.to_text().trim_matches('"')) == unscaled(value);
     }
+    let term = &match (kind, term) {
+        (Some(ColumnDataType::Float32), _) if let Ok(double) = term.to_text().parse::<f64>() => {
+            JsonValue::Float(if (double as f32).is_finite() { (double as f32).into() } else { f64::MAX })
+        }
+        (Some(_), JsonValue::LongFloat { nearest, .. }) => JsonValue::Float(*nearest),
+        _ => term.clone(),
+    };
     match (term, value) {
         (JsonValue::Null, JsonValue::Null) => true,
         (JsonValue::String(term), JsonValue::String(value)) => match kind {

@@ -97,6 +97,26 @@ fn push_escaped(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');
 }
 
+/// Iterates over the UTF-8 bytes of a canonical JSON string without its quotes. Only ASCII characters are escaped.
+pub(crate) fn unescaped(text: &[u8]) -> impl Iterator<Item = u8> {
+    let mut bytes = text.iter().copied();
+    std::iter::from_fn(move || match bytes.next()? {
+        b'\\' => match bytes.next()? {
+            b'b' => Some(0x08),
+            b't' => Some(b'\t'),
+            b'n' => Some(b'\n'),
+            b'f' => Some(0x0c),
+            b'r' => Some(b'\r'),
+            b'u' => {
+                let mut digits = bytes.by_ref().take(4);
+                digits.try_fold(0, |code: u8, digit| Some(code << 4 | char::from(digit).to_digit(16)? as u8))
+            }
+            escaped => Some(escaped),
+        },
+        byte => Some(byte),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -1,6 +1,7 @@
 //! Strict reference JSON parser (docs/reference/protocol.md#publishing). It favours exactness over speed: it parses all
 //! filters, but publish frames only when the SIMD parser fails.
 
+use super::long_float::long_float;
 use super::value::{JsonObjectBuilder, JsonValue};
 
 /// Maximum nesting depth of arrays and objects, equal to that of the Python server.
@@ -291,7 +292,10 @@ impl JsonParser<'_> {
                 Ok(value) if value.is_finite() && self.mode == ParseMode::FloatsAsText => {
                     Ok(JsonValue::String(text.to_owned()))
                 }
-                Ok(value) if value.is_finite() => Ok(JsonValue::Float(value)),
+                Ok(nearest) if nearest.is_finite() => Ok(match long_float(text.as_bytes(), nearest) {
+                    Some(exact) => JsonValue::LongFloat { nearest, text: exact.to_float_text().into() },
+                    None => JsonValue::Float(nearest),
+                }),
                 _ => {
                     self.position = start;
                     self.fail("number out of range for a 64-bit float")

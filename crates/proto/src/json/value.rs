@@ -1,4 +1,4 @@
-//! Lossless JSON tree that preserves key order, the distinction between `1` and `1.0`, and integers of any size.
+//! Lossless JSON tree that preserves key order, the distinction between `1` and `1.0`, and every digit of a number.
 
 use std::collections::HashMap;
 
@@ -17,6 +17,13 @@ pub enum JsonValue {
     BigInt(String),
     /// A number literal with a fraction or an exponent; always finite.
     Float(f64),
+    /// A number literal with a fraction or an exponent, and with digits that a double would lose.
+    LongFloat {
+        /// The nearest double, which a float column stores.
+        nearest: f64,
+        /// The canonical text of the exact value.
+        text: Box<str>,
+    },
     /// A JSON string with its escapes decoded.
     String(String),
     /// A JSON array.
@@ -26,8 +33,8 @@ pub enum JsonValue {
 }
 
 impl JsonValue {
-    /// Converts to a [`serde_json::Value`], preserving key order. Integers outside the `i64` range become floats and
-    /// lose precision.
+    /// Converts to a [`serde_json::Value`], preserving key order. Long floats, and integers outside the `i64` range,
+    /// become doubles and lose precision.
     #[must_use]
     pub fn to_value(&self) -> serde_json::Value {
         use serde_json::Value;
@@ -36,7 +43,7 @@ impl JsonValue {
             Self::Bool(flag) => Value::Bool(*flag),
             Self::Int(number) => Value::from(*number),
             Self::BigInt(digits) => Value::from(digits.parse::<f64>().unwrap_or(f64::MAX)),
-            Self::Float(number) => Value::from(*number),
+            Self::Float(number) | Self::LongFloat { nearest: number, .. } => Value::from(*number),
             Self::String(text) => Value::from(text.as_str()),
             Self::Array(items) => Value::Array(items.iter().map(Self::to_value).collect()),
             Self::Object(members) => {
@@ -54,6 +61,7 @@ impl JsonValue {
             JsonValue::Int(value) => push_i64(out, *value),
             JsonValue::BigInt(digits) => out.extend_from_slice(digits.as_bytes()),
             JsonValue::Float(value) => push_f64(out, *value),
+            JsonValue::LongFloat { text, .. } => out.extend_from_slice(text.as_bytes()),
             JsonValue::String(text) => push_string(out, text),
             JsonValue::Array(items) => {
                 out.push(b'[');
@@ -107,7 +115,7 @@ impl JsonValue {
             JsonValue::Null => "null",
             JsonValue::Bool(_) => "a boolean",
             JsonValue::Int(_) | JsonValue::BigInt(_) => "an integer",
-            JsonValue::Float(_) => "a number with a fraction or exponent",
+            JsonValue::Float(_) | JsonValue::LongFloat { .. } => "a number with a fraction or exponent",
             JsonValue::String(_) => "a string",
             JsonValue::Array(_) => "an array",
             JsonValue::Object(_) => "an object",

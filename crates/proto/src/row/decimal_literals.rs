@@ -25,7 +25,9 @@ pub(crate) fn restore_decimal_literals(columns: &OrderedColumns, rows: &mut Json
 
 fn restore_value(kind: &ColumnDataType, value: &mut JsonValue, literal: JsonValue) {
     match (kind, value, literal) {
-        (ColumnDataType::Decimal { .. }, value @ JsonValue::Float(_), literal) => *value = literal,
+        (ColumnDataType::Decimal { .. }, value @ (JsonValue::Float(_) | JsonValue::LongFloat { .. }), literal) => {
+            *value = literal
+        }
         (ColumnDataType::Struct(fields), value, literal) => restore_decimal_literals(fields, value, literal),
         (ColumnDataType::List(element), JsonValue::Array(items), JsonValue::Array(literals)) => {
             items.iter_mut().zip(literals).for_each(|(item, literal)| restore_value(&element.kind, item, literal));

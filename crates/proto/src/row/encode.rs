@@ -9,7 +9,7 @@ use std::convert::Infallible;
 
 use self::RowEncodeError::{Invalid, TooLarge};
 use super::node::{BigInteger, JsonNode, JsonValueView};
-use crate::json::{push_f64, push_i64, push_plain_string, push_string};
+use crate::json::{JsonValue, push_f64, push_i64, push_plain_string, push_string};
 use crate::schema::{BinaryTextEncoding, ColumnDataType, ListOrMapElementType, OrderedColumns, Schema};
 use crate::value::{parse_decimal, parse_timestamp, write_decimal, write_timestamp};
 
@@ -76,6 +76,14 @@ pub fn push_canonical_row<'a, N: JsonNode<'a>>(
 /// Appends the canonical JSON of any value. Used for the rows of streams without a schema.
 pub(crate) fn push_canonical_value<'a, N: JsonNode<'a>>(out: &mut Vec<u8>, value: N, escape_free: bool) {
     RowEncoder { out, escape_free, max_bytes: usize::MAX, item_bits: 0 }.any(value);
+}
+
+/// Returns the canonical JSON of `value` in a field of type `kind`, or `None` if the field cannot hold it.
+pub(crate) fn canonical_field_value(kind: &ColumnDataType, value: &JsonValue) -> Option<Vec<u8>> {
+    let mut out = Vec::new();
+    let mut encoder = RowEncoder { out: &mut out, escape_free: false, max_bytes: usize::MAX, item_bits: 0 };
+    encoder.value(kind, false, value, ValueNestingLevel::Nested).ok()?;
+    Some(out)
 }
 
 impl RowEncoder<'_> {
@@ -284,7 +292,10 @@ impl RowEncoder<'_> {
                 self.out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
             }
             JsonValueView::BigInt(BigInteger::Digits(digits)) => self.out.extend_from_slice(digits.as_bytes()),
-            JsonValueView::Float(value) => push_f64(self.out, value),
+            JsonValueView::Float(nearest) => match value.long_float_text() {
+                Some(text) => self.out.extend_from_slice(text.as_bytes()),
+                None => push_f64(self.out, nearest),
+            },
             JsonValueView::String(text) => self.string(text),
             JsonValueView::Array(items) => {
                 self.out.push(b'[');

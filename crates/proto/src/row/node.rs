@@ -71,6 +71,12 @@ pub trait JsonNode<'a>: Copy + Sized {
 
     /// Returns the value's type and contents.
     fn view(self) -> JsonValueView<'a, Self>;
+
+    /// Returns the canonical text of a number that [`Self::view`] rounds, if the parser has kept it.
+    #[inline]
+    fn long_float_text(self) -> Option<&'a str> {
+        None
+    }
 }
 
 impl<'a> JsonNode<'a> for &'a JsonValue {
@@ -83,11 +89,15 @@ impl<'a> JsonNode<'a> for &'a JsonValue {
             JsonValue::Bool(value) => JsonValueView::Bool(*value),
             JsonValue::Int(value) => JsonValueView::Int(*value),
             JsonValue::BigInt(digits) => JsonValueView::BigInt(BigInteger::Digits(digits)),
-            JsonValue::Float(value) => JsonValueView::Float(*value),
+            JsonValue::Float(value) | JsonValue::LongFloat { nearest: value, .. } => JsonValueView::Float(*value),
             JsonValue::String(text) => JsonValueView::String(text),
             JsonValue::Array(items) => JsonValueView::Array(items.iter()),
             JsonValue::Object(entries) => JsonValueView::Object(JsonObjectIter(entries.iter())),
         }
+    }
+
+    fn long_float_text(self) -> Option<&'a str> {
+        if let JsonValue::LongFloat { text, .. } = self { Some(text) } else { None }
     }
 }
 

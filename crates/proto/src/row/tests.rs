@@ -82,7 +82,7 @@ fn number(value: &JsonValue) -> f64 {
 fn parse_row(schema: &Schema, text: &[u8]) -> Result<JsonValue, json::JsonError> {
     let mut row = json::parse(text)?;
     restore_decimal_literals(&schema.columns, &mut row, json::parse_floats_as_text(text)?);
-    Ok(row)
+    Ok(super::node::JsonNode::view(&row).into_json())
 }
 
 /// Asserts that the encoder and the explainer agree on validity, and that the output matches the reference. Returns

@@ -4,7 +4,8 @@
 //! 1. Rows in or near canonical form, with their members in any order, are validated and copied without parsing.
 //! 2. Other frames are parsed by simd-json into reused buffers.
 //! 3. Frames that simd-json rejects (invalid JSON, integers beyond 64 bits, deep nesting) go to the strict parser,
-//!    which is authoritative. So do frames with a float in a decimal column, whose source text simd-json discards.
+//!    which is authoritative. So do frames with a number whose source text simd-json would discard: a float in a
+//!    decimal column, or a long float in a stream without a schema.
 //!
 //! Both parsers feed the same encoder.
 
@@ -177,6 +178,9 @@ impl PublishFrameParser {
         mode: PublishFrameFormat,
         payload: &[u8],
     ) -> Option<Result<PublishFrame, PublishFrameError>> {
+        if schema.is_none() && json::may_hold_long_float(payload) {
+            return None;
+        }
         self.input.clear();
         self.input.extend_from_slice(payload);
         self.input.resize(payload.len() + INPUT_PADDING, b' ');

@@ -19,6 +19,8 @@ const OPERATORS: [(&str, OrderingTest); 4] =
 fn schema() -> Schema {
     let document = json!({"properties": {
         "i": {"type": ["integer", "null"]},
+        "f": {"type": ["number", "null"], "format": "float"},
+        "x": {"type": ["number", "null"]},
         "s": {"type": ["string", "null"]},
         "b": {"type": ["boolean", "null"]},
         "h": {"type": ["string", "null"], "contentEncoding": "base16"},
@@ -33,6 +35,39 @@ fn schema() -> Schema {
 fn holds(schema: Option<&Schema>, column: &str, value: &str, term: &str) -> bool {
     let row = canonical(schema, &format!(r#"{{"{column}":{value}}}"#)).unwrap();
     matches(&compile(&format!(r#"{{"{column}":{term}}}"#), schema).unwrap(), schema, &row)
+}
+
+#[test]
+fn a_float_equals_the_literal_that_it_was_published_as() {
+    let schema = schema();
+    for (schema, column) in [(Some(&schema), "f"), (Some(&schema), "x"), (None, "a")] {
+        for literal in ["0.1", "0.7", "-0.7", "16777217.0", "1e-50", "3.4028235e38", "1.123456789012345678"] {
+            assert!(holds(schema, column, literal, literal), "{column}: {literal}");
+            for (operator, accepts) in OPERATORS {
+                let term = format!(r#"{{"{operator}":{literal}}}"#);
+                assert_eq!(holds(schema, column, literal, &term), accepts(Ordering::Equal), "{column}: {term}");
+            }
+        }
+    }
+    assert!(holds(Some(&schema), "f", "3.4028235e38", r#"{"gt":-1e300,"lt":1e300}"#));
+    assert!(!holds(Some(&schema), "f", "3.4028235e38", "1e300"));
+}
+
+#[test]
+fn long_floats_compare_exactly_without_a_schema() {
+    let ascending =
+        ["0.09999999999999999999", "0.1", "0.10000000000000000001", "9007199254740992.0", "9007199254740992.5"];
+    for (value_rank, value) in ascending.iter().enumerate() {
+        for (bound_rank, bound) in ascending.iter().enumerate() {
+            assert_eq!(holds(None, "a", value, bound), value == bound, "{value} {bound}");
+            for (operator, accepts) in OPERATORS {
+                let term = format!(r#"{{"{operator}":{bound}}}"#);
+                assert_eq!(holds(None, "a", value, &term), accepts(value_rank.cmp(&bound_rank)), "{value} {term}");
+            }
+        }
+    }
+    assert!(holds(None, "a", "9007199254740993.0", "9007199254740993"));
+    assert!(holds(None, "a", "9007199254740993", "9007199254740993.0"));
 }
 
 /// Reference order: strings by their bytes, and numbers by their full decimal expansions, padded to the same width.

@@ -3,13 +3,13 @@
 use std::cmp::Ordering;
 use std::fmt;
 
-use crate::value::split_digits;
+use super::split_digits;
 
 /// A number `sign × 0.digits × 10^exponent`, whose digits have no leading or trailing zeros.
 ///
 /// The digits are stored in two parts, so that they can borrow the text on both sides of a decimal point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ExactDecimal<D> {
+pub(crate) struct ExactDecimal<D> {
     /// -1, 0 or 1.
     sign: i8,
     exponent: i64,
@@ -18,7 +18,7 @@ pub(super) struct ExactDecimal<D> {
 
 impl<'t> ExactDecimal<&'t [u8]> {
     /// Parses `[+-]digits[.digits][e[+-]digits]`. One side of the decimal point may be empty.
-    pub(super) fn parse(text: &'t [u8]) -> Option<Self> {
+    pub(crate) fn parse(text: &'t [u8]) -> Option<Self> {
         let (sign, text) = match text {
             [b'-', rest @ ..] => (-1, rest),
             [b'+', rest @ ..] => (1, rest),
@@ -46,7 +46,7 @@ impl<'t> ExactDecimal<&'t [u8]> {
     }
 
     /// Copies the digits. Equal numbers give equal results, whatever their notation.
-    pub(super) fn to_boxed(self) -> ExactDecimal<Box<[u8]>> {
+    pub(crate) fn to_boxed(self) -> ExactDecimal<Box<[u8]>> {
         ExactDecimal { sign: self.sign, exponent: self.exponent, digits: [self.digits.concat().into(), Box::default()] }
     }
 }
@@ -57,11 +57,50 @@ impl<D: AsRef<[u8]>> ExactDecimal<D> {
         self.digits[0].as_ref().iter().chain(self.digits[1].as_ref()).copied()
     }
 
-    pub(super) fn compare(&self, other: &ExactDecimal<impl AsRef<[u8]>>) -> Ordering {
+    pub(crate) fn compare(&self, other: &ExactDecimal<impl AsRef<[u8]>>) -> Ordering {
         self.sign.cmp(&other.sign).then_with(|| {
             let magnitude = self.exponent.cmp(&other.exponent).then_with(|| self.digits().cmp(other.digits()));
             if self.sign < 0 { magnitude.reverse() } else { magnitude }
         })
+    }
+
+    /// Returns the canonical text of a long float: its digits with a decimal point, and with an exponent if it would
+    /// otherwise need padding or more than four leading zeros.
+    pub(crate) fn to_float_text(&self) -> String {
+        let sign = if self.sign < 0 { "-" } else { "" };
+        let digits: String = self.digits().map(char::from).collect();
+        let with_point = |at: usize| match digits.split_at_checked(at)? {
+            (whole, "") => Some(format!("{sign}{whole}.0")),
+            (whole, fraction) => Some(format!("{sign}{whole}.{fraction}")),
+        };
+        let plain = match self.exponent {
+            -4..=0 => Some(format!("{sign}0.{}{digits}", "0".repeat(self.exponent.unsigned_abs() as usize))),
+            point => usize::try_from(point).ok().and_then(with_point),
+        };
+        plain.unwrap_or_else(|| format!("{}e{}", with_point(1).unwrap_or_default(), self.exponent - 1))
+    }
+
+    /// Returns the plain digits of an integer other than zero. The caller bounds the exponent.
+    pub(crate) fn to_integer_text(&self) -> Option<String> {
+        let zeros = usize::try_from(self.last_digit_exponent()).ok()?;
+        let digits = self.digits().map(char::from).chain(std::iter::repeat_n('0', zeros));
+        Some((self.sign < 0).then_some('-').into_iter().chain(digits).collect())
+    }
+
+    /// Returns whether the number is an integer multiple of `divisor`, which has 1 to 19 significant digits.
+    pub(crate) fn is_multiple_of(&self, divisor: &ExactDecimal<impl AsRef<[u8]>>) -> bool {
+        // Further zeros change nothing, because the divisor has fewer than 64 factors of 2 and of 5.
+        let zeros = (self.last_digit_exponent() - divisor.last_digit_exponent()).min(64);
+        let Ok(zeros) = usize::try_from(zeros) else { return self.sign == 0 };
+        let append = |number: u128, digit: u8| number * 10 + u128::from(digit - b'0');
+        let modulus = divisor.digits().fold(0, append);
+        let digits = self.digits().chain(std::iter::repeat_n(b'0', zeros));
+        digits.fold(0, |remainder, digit| append(remainder, digit) % modulus) == 0
+    }
+
+    /// Returns the power of ten for which the last significant digit stands.
+    fn last_digit_exponent(&self) -> i64 {
+        self.exponent - (self.digits[0].as_ref().len() + self.digits[1].as_ref().len()) as i64
     }
 }
 
