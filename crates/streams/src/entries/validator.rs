@@ -387,7 +387,7 @@ fn value(json: JsonValue) -> Value {
             Ok(value) => Value::UInt(value),
             Err(_) => Value::Float(digits.parse().unwrap_or(f64::INFINITY)),
         },
-        JsonValue::Float(value) => Value::Float(value),
+        JsonValue::Float(value) | JsonValue::LongFloat { nearest: value, .. } => Value::Float(value),
         JsonValue::String(text) => Value::String(Arc::new(text)),
         JsonValue::Array(items) => Value::List(Arc::new(items.into_iter().map(value).collect())),
         JsonValue::Object(members) => {
