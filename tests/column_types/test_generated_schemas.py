@@ -54,7 +54,7 @@ class MsgspecTrade(msgspec.Struct, tag=True, forbid_unknown_fields=True):
 #: One model as zod 4.7.2 (`z.toJSONSchema`) and zod-to-json-schema 3.25.2 describe it, each with and without definitions.
 ZOD = json.loads((Path(__file__).parent.parent / "fixtures/zod_schemas.json").read_text())
 
-COMMON = {"id": UUID(int=1), "at": datetime(2025, 3, 4, tzinfo=timezone.utc), "side": Side.BUY}
+COMMON = {"id": UUID(int=1, version=4), "at": datetime(2025, 3, 4, tzinfo=timezone.utc), "side": Side.BUY}
 LEVEL = {"price": 1.5, "size": 2}
 ZOD_ROW = COMMON | {"kind": "trade", "venue": None, "lots": 1, "flag": "a", "tier": 2, "bid": LEVEL, "ask": None, "depth": [LEVEL], "tags": {}}
 
@@ -64,7 +64,7 @@ MODELS = {
     "msgspec": (msgspec.json.schema(MsgspecTrade), msgspec.json.encode(MsgspecTrade(**COMMON, size=Decimal("0.1")))),
 } | {f"zod{index}": (schema, msgspec.json.encode(ZOD_ROW)) for index, schema in enumerate(ZOD.values())}
 
-UUID_WARNING = 'column id: format "uuid" is not enforced'
+DECIMAL_WARNING = "column size: stored as decimal(38,18)"
 
 
 def counter(**keywords) -> dict:
@@ -86,23 +86,24 @@ class GeneratedSchemaTests(ApiCase):
         for name, (schema, _) in MODELS.items():
             answer = self.api.create(name, schema=schema)
             self.assertEqual(answer.status, 201, answer.body)
-            self.assertIn(UUID_WARNING, answer.json["warnings"][0])
+            self.assertNotIn("not enforced", answer.body.decode())
         await self.offline("flush", "pydantic")
         for name, (_, text) in (MODELS | {"configured": MODELS["pydantic"]}).items():
             row = json.loads(text)
-            frames = row, row | {"side": "hold"}, row | {"bid": (row["bid"] or {}) | {"price": 0}}
-            accepted, side, price = await self.broker.publish(name, *map(json.dumps, frames))
+            frames = row, row | {"id": "1"}, row | {"side": "hold"}, row | {"bid": (row["bid"] or {}) | {"price": 0}}
+            accepted, uuid, side, price = await self.broker.publish(name, *map(json.dumps, frames))
             self.assertEqual(accepted, {"ok": [1]}, name)
+            self.assertIn('column id violates "format": "uuid"', uuid["detail"])
             self.assertIn('column side is "hold", expected one of ["buy","sell"]', side["detail"])
             self.assertIn('column bid.price violates "exclusiveMinimum"', price["detail"])
         ((_, _, stored),) = await self.broker.log_of("pydantic")
         self.assertEqual((stored["at"], stored["price"], stored["size"]), ("2025-03-04T00:00:00.000000Z", "9.50", "0.000000100000000000"))
 
-    async def test_commands_and_the_configuration_warn_of_what_is_not_enforced(self):
-        self.assertIn(json.dumps(UUID_WARNING).strip('"'), self.broker.log_path.read_text())
+    async def test_commands_and_the_configuration_warn_of_what_is_stored_in_another_way(self):
+        self.assertIn(DECIMAL_WARNING, self.broker.log_path.read_text())
         for args in ("schema", "--source"), ("create", "new", "--schema"), ("migrate", "old", "--schema"):
             done = self.command(*args, schema=MODELS["msgspec"][0])
-            self.assertEqual((done.returncode, done.stderr.count(UUID_WARNING)), (0, 1), done.stderr)
+            self.assertEqual((done.returncode, done.stderr.count(DECIMAL_WARNING)), (0, 1), done.stderr)
 
     async def test_existing_stream_gets_constraints_by_migration(self):
         self.broker.config["streams"] = [stream("old", counter(minimum=0))]

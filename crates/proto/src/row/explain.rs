@@ -33,6 +33,11 @@ impl SchemaViolation {
         self
     }
 
+    /// Says that the violation concerns the key of a map entry, not its value.
+    pub(crate) fn of_key(self) -> SchemaViolation {
+        SchemaViolation { reason: format!("has a key that {}", self.reason), ..self }
+    }
+
     /// Prepends the list index `index` to the violation's path.
     pub(crate) fn at_index(self, index: usize) -> SchemaViolation {
         self.in_key(&format!("[{index}]"))

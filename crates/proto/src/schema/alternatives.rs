@@ -1,6 +1,6 @@
 //! Flattens `$ref`, `allOf`, `anyOf` and `oneOf` into the alternatives that a value may take.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
@@ -40,11 +40,13 @@ pub(super) type Keywords<'d> = BTreeMap<&'d str, &'d Value>;
 pub(super) struct DefinitionExpander<'d> {
     document: &'d Value,
     expanded_bytes: usize,
+    /// Keywords that were dropped because the same keyword stands beside their reference or union with another value.
+    overridden: BTreeSet<&'d str>,
 }
 
 impl<'d> DefinitionExpander<'d> {
     pub(super) fn new(document: &'d Value) -> Self {
-        Self { document, expanded_bytes: 0 }
+        Self { document, expanded_bytes: 0, overridden: BTreeSet::new() }
     }
 
     /// Returns the alternatives of `definition`; there is one unless it is a union.
@@ -52,6 +54,11 @@ impl<'d> DefinitionExpander<'d> {
         let mut found = Vec::new();
         self.collect(definition, Keywords::new(), 0, &mut found)?;
         Ok(found)
+    }
+
+    /// Returns the keywords that were overridden since the last call, and thus are not enforced.
+    pub(super) fn take_overridden(&mut self) -> BTreeSet<&'d str> {
+        std::mem::take(&mut self.overridden)
     }
 
     /// Appends the alternatives of `definition`. Keywords beside a reference or union override those inside it.
@@ -69,8 +76,12 @@ impl<'d> DefinitionExpander<'d> {
         self.charge(VALUE_BYTES * (1 + own.len() + keywords.len()))?;
         for (keyword, value) in own {
             self.charge(keyword.len())?;
-            if !ANNOTATIONS.contains(&keyword.as_str()) && !keyword.starts_with("x-") {
-                keywords.entry(keyword).or_insert(value);
+            if ANNOTATIONS.contains(&keyword.as_str()) || keyword.starts_with("x-") {
+                continue;
+            }
+            let outer = *keywords.entry(keyword).or_insert(value);
+            if !is_same(outer, value) && !matches!(keyword.as_str(), "default" | "format") {
+                self.overridden.insert(keyword);
             }
         }
         // Beside an explicit type, these keywords only add constraints.
@@ -121,6 +132,12 @@ impl<'d> DefinitionExpander<'d> {
         }
         Ok(())
     }
+}
+
+/// Whether two values are certainly equal. Takes constant time, so it is false for large values that are equal copies.
+pub(super) fn is_same(a: &Value, b: &Value) -> bool {
+    let is_small = !a.is_array() && !a.is_object() && a.as_str().is_none_or(|text| text.len() <= 64);
+    std::ptr::eq(a, b) || (is_small && a == b)
 }
 
 /// Returns the values that `const` or `enum` lists, including null.

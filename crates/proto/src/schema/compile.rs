@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 
 use super::binary::BinaryTextEncoding;
 use super::columns::{ANY_OBJECT_SCHEMA, Column, ColumnDataType, ListOrMapElementType, OrderedColumns, Schema};
+use super::constraints::has_fewer_constraints;
 use super::keywords;
 use super::names::case_collision_reason;
 use super::normalize::{NormalizedSchema, normalize};
@@ -81,8 +82,8 @@ impl ColumnNameRules {
 impl Schema {
     /// Compiles a stream's JSON Schema. `durable` enables the stricter column name rules of durable streams.
     ///
-    /// Generated schemas are normalized first, and unknown keywords are ignored. [`schema_warnings`] lists the known
-    /// ones that are not enforced.
+    /// Generated schemas are normalized first, and unknown keywords are ignored. If `durable`, so are constraints that
+    /// cannot be enforced, because a stream that has rows must open; [`schema_warnings`] lists them.
     ///
     /// # Errors
     /// [`SchemaError`] if the document violates docs/reference/column-types.md#schema-keywords or exceeds the size or
@@ -94,7 +95,8 @@ impl Schema {
     /// Compiles the schema of a new stream or a migration.
     ///
     /// # Errors
-    /// As [`Schema::compile`], for an unknown keyword, and if `durable` as [`Schema::check_name_case`].
+    /// As [`Schema::compile`], for an unknown keyword or a constraint that cannot be enforced, and if `durable` as
+    /// [`Schema::check_name_case`].
     pub fn compile_new(document: &Value, durable: bool) -> Result<Schema, SchemaError> {
         let compiler = SchemaCompiler { names: ColumnNameRules::for_stream(durable), strict: true };
         let schema = compiler.normalized_schema(document)?;
@@ -127,6 +129,15 @@ impl Schema {
     pub fn without_constraints(&self) -> Schema {
         let parts = self.columns().iter().map(|column| (column.name.clone(), column.kind.clone(), column.nullable));
         if self.has_constraints() { Schema::from_columns(parts.collect()) } else { self.clone() }
+    }
+
+    /// Returns whether this schema is `other` with further constraints, and with none removed or changed.
+    #[must_use]
+    pub fn only_adds_constraints_to(&self, other: &Schema) -> bool {
+        let document = |schema: &Schema| json::parse(schema.canonical.as_bytes()).map(|it| it.to_value());
+        self.columns == other.columns
+            && self.canonical != other.canonical
+            && matches!((document(other), document(self)), (Ok(other), Ok(own)) if has_fewer_constraints(&other, &own))
     }
 
     /// Returns a schema with only the column at `index`, nullable and without constraints.
@@ -178,12 +189,15 @@ impl Schema {
 /// nothing for a schema that cannot be normalized.
 ///
 /// ```
-/// let document = serde_json::json!({"properties": {"id": {"type": "string", "pattern": "^a"}}});
-/// assert_eq!(streamcast_proto::schema_warnings(&document), [r#"column id: "pattern" is not enforced"#]);
+/// let document = serde_json::json!({"properties": {"id": {"type": "string", "not": {"const": "a"}}}});
+/// assert!(streamcast_proto::schema_warnings(&document)[0].starts_with(r#"column id: "not" is not enforced"#));
 /// ```
 #[must_use]
 pub fn schema_warnings(document: &Value) -> Vec<String> {
-    normalize(document).ok().filter(|_| !is_any_object(document)).map(|it| it.warnings).unwrap_or_default()
+    if is_any_object(document) {
+        return Vec::new();
+    }
+    normalize(document, true).map(|normalized| normalized.warnings).unwrap_or_default()
 }
 
 /// Sets each `contentEncoding` in the JSON schema `to` to the one at the same path in `from`, if there is one.
@@ -242,8 +256,13 @@ impl SchemaCompiler {
         if is_any_object(document) {
             return Ok(Schema::any_object());
         }
-        let NormalizedSchema { document, constraints, .. } = normalize(document)?;
+        let NormalizedSchema { document, constraints, unenforced, .. } = normalize(document, self.strict)?;
         let schema = self.schema(&document)?;
+        if let Some(error) = unenforced
+            && (self.strict || self.names == ColumnNameRules::LiveOnly)
+        {
+            return Err(error);
+        }
         if constraints.is_empty() {
             return Ok(schema);
         }
@@ -351,23 +370,6 @@ impl SchemaCompiler {
             keywords::check_element(spec, type_name).map_err(nested_error)?;
         }
         let kind = match type_name {
-            "boolean" => match format(spec) {
-                None => ColumnDataType::Bool,
-                Some(other) => return Err(unknown_format(type_name, other)),
-            },
-            "integer" => match format(spec) {
-                None | Some("int64") => ColumnDataType::Int64,
-                Some("int32") => ColumnDataType::Int32,
-                Some(other) => ColumnDataType::EpochTime(
-                    EpochUnit::from_format_name(other).ok_or_else(|| unknown_format(type_name, other))?,
-                ),
-            },
-            "number" => match format(spec) {
-                None | Some("double") => ColumnDataType::Float64,
-                Some("float") => ColumnDataType::Float32,
-                Some(other) => return Err(unknown_format(type_name, other)),
-            },
-            "string" => string_kind(spec)?,
             "object" => self.object_kind(spec, depth)?,
             "array" => match spec.get("items") {
                 Some(items @ Value::Object(_)) => {
@@ -376,10 +378,7 @@ impl SchemaCompiler {
                 }
                 _ => return Err(nested_error("an array needs an \"items\" schema")),
             },
-            other => {
-                let known = "expected string, integer, number, boolean, object or array";
-                return Err(nested_error(format!("unknown type \"{other}\", {known}")));
-            }
+            _ => compile_scalar(type_name, spec)?,
         };
         Ok((kind, nullable))
     }
@@ -398,6 +397,30 @@ impl SchemaCompiler {
             (false, _) => Err(nested_error(
                 "an object needs non-empty \"properties\" (a struct) or an object \"additionalProperties\" (a map)",
             )),
+        }
+    }
+}
+
+/// Returns the type of a definition whose JSON type is `type_name`, if it is a valid scalar.
+pub(super) fn scalar_kind(type_name: &str, spec: &Map<String, Value>) -> Option<ColumnDataType> {
+    compile_scalar(type_name, spec).ok()
+}
+
+fn compile_scalar(type_name: &str, spec: &Map<String, Value>) -> Result<ColumnDataType, NestedSchemaError> {
+    match (type_name, format(spec)) {
+        ("boolean", None) => Ok(ColumnDataType::Bool),
+        ("integer", None | Some("int64")) => Ok(ColumnDataType::Int64),
+        ("integer", Some("int32")) => Ok(ColumnDataType::Int32),
+        ("integer", Some(name)) if let Some(unit) = EpochUnit::from_format_name(name) => {
+            Ok(ColumnDataType::EpochTime(unit))
+        }
+        ("number", None | Some("double")) => Ok(ColumnDataType::Float64),
+        ("number", Some("float")) => Ok(ColumnDataType::Float32),
+        ("boolean" | "integer" | "number", Some(other)) => Err(unknown_format(type_name, other)),
+        ("string", _) => string_kind(spec),
+        (other, _) => {
+            let known = "expected string, integer, number, boolean, object or array";
+            Err(nested_error(format!("unknown type \"{other}\", {known}")))
         }
     }
 }

@@ -1,49 +1,148 @@
-//! The JSON Schema constraints that the broker enforces: `enum`, numeric bounds and lengths
-//! (docs/reference/column-types.md#constraints).
+//! The JSON Schema constraints that the broker enforces (docs/reference/column-types.md#constraints).
 //!
-//! They are checked in a second pass over a row's canonical text, so streams without constraints do not pay for them.
+//! They are checked in a second pass over a row's canonical text, so streams without constraints do not pay for them,
+//! and every stored value satisfies them. The pass takes time linear in the row's size.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
 
 use serde_json::{Number, Value};
 
 use super::columns::{ColumnDataType, OrderedColumns};
+use super::pattern::Pattern;
+use super::text_format::TextFormat;
 use crate::json;
 use crate::json::JsonValue;
+use crate::row::encode::canonical_field_value;
 use crate::row::explain::SchemaViolation;
 use crate::row::index::{string_end, value_end};
+use crate::value::ExactDecimal;
 
-/// A keyword that limits a number, or the length of a string or list.
+/// Keyword of the canonical schema for the format of a plain string. The Python client cannot read a schema that has
+/// such a value in `format`.
+pub(super) const TEXT_FORMAT_KEYWORD: &str = "textFormat";
+
+/// What a limit applies to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Measure {
+    Value,
+    Characters,
+    Items,
+    Entries,
+}
+
+/// A keyword that limits a number, or the length of a string, list or map.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct LimitKeyword {
     pub(super) name: &'static str,
-    /// The JSON types to which the keyword applies.
-    pub(super) types: &'static [&'static str],
+    measure: Measure,
     /// The results of comparing a value with the limit that satisfy the keyword.
     accepts: &'static [Ordering],
 }
 
-const NUMBERS: &[&str] = &["integer", "number"];
 const AT_LEAST: &[Ordering] = &[Ordering::Equal, Ordering::Greater];
 const AT_MOST: &[Ordering] = &[Ordering::Less, Ordering::Equal];
 
 /// The limit keywords, in the order of the canonical schema.
-pub(super) static LIMIT_KEYWORDS: [LimitKeyword; 8] = [
-    LimitKeyword { name: "minimum", types: NUMBERS, accepts: AT_LEAST },
-    LimitKeyword { name: "exclusiveMinimum", types: NUMBERS, accepts: &[Ordering::Greater] },
-    LimitKeyword { name: "maximum", types: NUMBERS, accepts: AT_MOST },
-    LimitKeyword { name: "exclusiveMaximum", types: NUMBERS, accepts: &[Ordering::Less] },
-    LimitKeyword { name: "minLength", types: &["string"], accepts: AT_LEAST },
-    LimitKeyword { name: "maxLength", types: &["string"], accepts: AT_MOST },
-    LimitKeyword { name: "minItems", types: &["array"], accepts: AT_LEAST },
-    LimitKeyword { name: "maxItems", types: &["array"], accepts: AT_MOST },
+pub(super) static LIMIT_KEYWORDS: [LimitKeyword; 10] = [
+    LimitKeyword { name: "minimum", measure: Measure::Value, accepts: AT_LEAST },
+    LimitKeyword { name: "exclusiveMinimum", measure: Measure::Value, accepts: &[Ordering::Greater] },
+    LimitKeyword { name: "maximum", measure: Measure::Value, accepts: AT_MOST },
+    LimitKeyword { name: "exclusiveMaximum", measure: Measure::Value, accepts: &[Ordering::Less] },
+    LimitKeyword { name: "minLength", measure: Measure::Characters, accepts: AT_LEAST },
+    LimitKeyword { name: "maxLength", measure: Measure::Characters, accepts: AT_MOST },
+    LimitKeyword { name: "minItems", measure: Measure::Items, accepts: AT_LEAST },
+    LimitKeyword { name: "maxItems", measure: Measure::Items, accepts: AT_MOST },
+    LimitKeyword { name: "minProperties", measure: Measure::Entries, accepts: AT_LEAST },
+    LimitKeyword { name: "maxProperties", measure: Measure::Entries, accepts: AT_MOST },
 ];
 
 /// Returns whether a keyword of a canonical schema restricts values without affecting their type.
 #[must_use]
 pub fn is_constraint_keyword(keyword: &str) -> bool {
-    keyword == "enum" || LIMIT_KEYWORDS.iter().any(|limit| limit.name == keyword)
+    matches!(keyword, "enum" | "multipleOf" | "pattern" | "propertyNames" | "uniqueItems" | TEXT_FORMAT_KEYWORD)
+        || LIMIT_KEYWORDS.iter().any(|limit| limit.name == keyword)
+}
+
+/// The type of a value, as far as it decides which constraints apply.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum ConstrainedType {
+    Scalar(ColumnDataType),
+    List,
+    Map,
+    /// A struct, or a definition that the compiler rejects.
+    Other,
+}
+
+impl ConstrainedType {
+    fn is_number(&self) -> bool {
+        use ColumnDataType::{Decimal, EpochTime, Float32, Float64, Int32, Int64};
+        matches!(self, Self::Scalar(Int32 | Int64 | EpochTime(_) | Float32 | Float64 | Decimal { .. }))
+    }
+
+    /// Whether the canonical text is a JSON string.
+    pub(super) fn is_string(&self) -> bool {
+        use ColumnDataType::{Binary, Decimal, String, Timestamp};
+        matches!(self, Self::Scalar(String | Timestamp | Decimal { .. } | Binary { .. }))
+    }
+
+    fn has(&self, measure: Measure) -> bool {
+        match measure {
+            Measure::Value => self.is_number(),
+            Measure::Characters => self.is_string(),
+            Measure::Items => *self == Self::List,
+            Measure::Entries => *self == Self::Map,
+        }
+    }
+}
+
+/// The operand of a numeric keyword.
+#[derive(Debug, Clone, PartialEq)]
+struct Bound {
+    /// An integer or a float, as in the canonical schema.
+    value: JsonValue,
+    nearest: f64,
+    exact: ExactDecimal<Box<[u8]>>,
+}
+
+impl Bound {
+    fn new(number: &Value) -> Option<Self> {
+        let value = number.as_i64().map(JsonValue::Int).or_else(|| stable_float(number.as_number()?))?;
+        let exact = ExactDecimal::parse(value.to_text().as_bytes())?.to_boxed();
+        Some(Self { value, nearest: number.as_f64()?, exact })
+    }
+
+    /// Orders an integer relative to the bound.
+    fn order_of_integer(&self, integer: i64) -> Option<Ordering> {
+        match self.value {
+            JsonValue::Int(bound) => Some(integer.cmp(&bound)),
+            _ => (integer as f64).partial_cmp(&self.nearest),
+        }
+    }
+
+    /// Orders the canonical text of a number, without quotes, relative to the bound. For a float column the bound is
+    /// rounded like a published value.
+    fn order_of(&self, kind: &ColumnDataType, number: &str) -> Option<Ordering> {
+        match kind {
+            ColumnDataType::Decimal { .. } => Some(ExactDecimal::parse(number.as_bytes())?.compare(&self.exact)),
+            ColumnDataType::Float32 => number.parse::<f32>().ok()?.partial_cmp(&(self.nearest as f32)),
+            ColumnDataType::Float64 => number.parse::<f64>().ok()?.partial_cmp(&self.nearest),
+            _ => self.order_of_integer(number.parse().ok()?),
+        }
+    }
+
+    /// Whether the canonical text of a number is a multiple of the bound. A float counts as its shortest decimal, so
+    /// that 0.3 is a multiple of 0.1.
+    fn divides(&self, kind: &ColumnDataType, number: &str) -> bool {
+        let mut buffer = zmij::Buffer::new();
+        let shortest = match kind {
+            ColumnDataType::Float32 => number.parse::<f32>().map_or(number, |float| buffer.format_finite(float)),
+            _ => number,
+        };
+        ExactDecimal::parse(shortest.as_bytes()).is_some_and(|number| number.is_multiple_of(&self.exact))
+    }
 }
 
 /// The constraints on one value and on the values nested in it. Null satisfies all of them.
@@ -53,23 +152,41 @@ pub(crate) struct ValueConstraints {
     allowed: Vec<JsonValue>,
     /// The canonical texts of `allowed`.
     allowed_texts: BTreeSet<Box<[u8]>>,
-    limits: Vec<(&'static LimitKeyword, JsonValue)>,
+    limits: Vec<(&'static LimitKeyword, Bound)>,
+    multiple_of: Option<Bound>,
+    pub(super) pattern: Option<Arc<Pattern>>,
+    pub(super) format: Option<&'static TextFormat>,
+    pub(super) has_unique_items: bool,
+    /// The constraints on the keys of a map.
+    pub(super) keys: Option<Box<ValueConstraints>>,
     /// One entry per struct field, or one for the elements of a list or map; empty if none has constraints.
     children: Vec<ValueConstraints>,
 }
 
 impl ValueConstraints {
     pub(super) fn is_empty(&self) -> bool {
-        self.allowed.is_empty() && self.limits.is_empty() && self.children.is_empty()
+        self.allowed.is_empty()
+            && self.limits.is_empty()
+            && self.children.is_empty()
+            && self.multiple_of.is_none()
+            && self.pattern.is_none()
+            && self.format.is_none()
+            && !self.has_unique_items
+            && self.keys.is_none()
     }
 
-    /// Sets the values of `enum`. Returns `None` and changes nothing unless all have the JSON type `type_name`.
-    pub(super) fn allow(&mut self, type_name: &str, values: &[&Value]) -> Option<()> {
-        let convert = |value: &&Value| match (type_name, value) {
-            ("string", Value::String(text)) => Some(JsonValue::String(text.clone())),
-            ("boolean", Value::Bool(flag)) => Some(JsonValue::Bool(*flag)),
-            ("integer", Value::Number(number)) => number.as_i64().map(JsonValue::Int),
-            ("number", Value::Number(number)) => stable_float(number),
+    /// Sets the values of `enum`. Returns `None` and changes nothing unless all are scalars of the type `of`.
+    pub(super) fn allow(&mut self, of: &ConstrainedType, values: &[&Value]) -> Option<()> {
+        use ColumnDataType::{Bool, Decimal, EpochTime, Float64, Int32, Int64};
+        let ConstrainedType::Scalar(kind) = of else { return None };
+        let stored = |value: JsonValue| json::parse(&canonical_field_value(kind, &value)?).ok();
+        let convert = |value: &&Value| match (kind, value) {
+            (Bool, Value::Bool(flag)) => Some(JsonValue::Bool(*flag)),
+            (Int32 | Int64 | EpochTime(_), Value::Number(number)) => number.as_i64().map(JsonValue::Int),
+            (Float64, Value::Number(number)) => stable_float(number),
+            (Decimal { .. }, Value::Number(number)) => stored(JsonValue::String(number.to_string())),
+            (_, Value::Number(number)) => stored(JsonValue::Float(number.as_f64()?)),
+            (_, Value::String(text)) => stored(JsonValue::String(text.clone())),
             _ => None,
         };
         let mut values: Vec<JsonValue> = values.iter().map(convert).collect::<Option<_>>()?;
@@ -78,11 +195,16 @@ impl ValueConstraints {
         (!self.allowed.is_empty()).then_some(())
     }
 
-    /// Adds a limit. Returns `None` if `limit` is not a number.
-    pub(super) fn limit(&mut self, keyword: &'static LimitKeyword, limit: &Value) -> Option<()> {
-        let limit = limit.as_i64().map(JsonValue::Int).or_else(|| stable_float(limit.as_number()?))?;
-        self.limits.push((keyword, limit));
-        Some(())
+    /// Adds a limit. Returns `None` if `limit` is not a number, or the keyword does not apply to the type `of`.
+    pub(super) fn limit(&mut self, of: &ConstrainedType, keyword: &'static LimitKeyword, limit: &Value) -> Option<()> {
+        let limit = Bound::new(limit)?;
+        of.has(keyword.measure).then(|| self.limits.push((keyword, limit)))
+    }
+
+    /// Sets `multipleOf`. Returns `None` unless `divisor` is positive and the type `of` is a number.
+    pub(super) fn require_multiple(&mut self, of: &ConstrainedType, divisor: &Value) -> Option<()> {
+        let divisor = Bound::new(divisor)?;
+        (of.is_number() && divisor.nearest > 0.0).then(|| self.multiple_of = Some(divisor))
     }
 
     pub(super) fn set_children(&mut self, children: Vec<ValueConstraints>) {
@@ -111,7 +233,27 @@ impl ValueConstraints {
             let values = self.allowed.iter().cloned().chain(is_nullable.then_some(JsonValue::Null));
             keywords.push(("enum".to_owned(), JsonValue::Array(values.collect())));
         }
-        keywords.extend(self.limits.iter().map(|(keyword, limit)| (keyword.name.to_owned(), limit.clone())));
+        let mut add = |keyword: &str, value| keywords.push((keyword.to_owned(), value));
+        for (keyword, limit) in &self.limits {
+            add(keyword.name, limit.value.clone());
+        }
+        if let Some(divisor) = &self.multiple_of {
+            add("multipleOf", divisor.value.clone());
+        }
+        if let Some(pattern) = &self.pattern {
+            add("pattern", JsonValue::String(pattern.source().to_owned()));
+        }
+        if let Some(format) = self.format {
+            add(TEXT_FORMAT_KEYWORD, JsonValue::String(format.name.to_owned()));
+        }
+        if self.has_unique_items {
+            add("uniqueItems", JsonValue::Bool(true));
+        }
+        if let Some(keys) = &self.keys {
+            let mut definition = JsonValue::Object(vec![("type".to_owned(), JsonValue::String("string".to_owned()))]);
+            keys.add_keywords(&mut definition);
+            add("propertyNames", definition);
+        }
     }
 
     /// Checks the canonical text of a row or struct.
@@ -130,51 +272,97 @@ impl ValueConstraints {
         if self.is_empty() || text == b"null" {
             return Ok(());
         }
-        let found = || String::from_utf8_lossy(text);
         if !self.allowed.is_empty() && !self.allowed_texts.contains(text) {
+            let found = String::from_utf8_lossy(text);
             let allowed = JsonValue::Array(self.allowed.clone()).to_text();
-            return Err(SchemaViolation::new(format!("is {}, expected one of {allowed}", found())));
+            return Err(SchemaViolation::new(format!("is {found}, expected one of {allowed}")));
         }
-        let measure = match kind {
-            ColumnDataType::Struct(fields) => return self.check_fields(fields, text),
+        match kind {
+            ColumnDataType::Struct(fields) => self.check_fields(fields, text),
             ColumnDataType::List(element) | ColumnDataType::Map(element) => {
-                let is_map = matches!(kind, ColumnDataType::Map(_));
-                JsonValue::Int(self.check_elements(&element.kind, is_map, text)?)
+                let count = self.check_elements(&element.kind, matches!(kind, ColumnDataType::Map(_)), text)?;
+                self.limits.iter().try_for_each(|(keyword, limit)| check_count(keyword, limit, count))
             }
-            _ if self.limits.is_empty() => return Ok(()),
-            ColumnDataType::String => JsonValue::Int(count_characters(text)),
-            ColumnDataType::Float64 => found().parse().map_or(JsonValue::Null, JsonValue::Float),
-            _ => found().parse().map_or(JsonValue::Null, JsonValue::Int),
-        };
-        let is_violated = |(keyword, limit): &&(&LimitKeyword, JsonValue)| {
-            !compare(&measure, limit).is_some_and(|order| keyword.accepts.contains(&order))
-        };
-        match self.limits.iter().find(is_violated) {
-            None => Ok(()),
-            Some((keyword, limit)) => Err(SchemaViolation::new(format!(
-                "violates \"{}\": {}, found {}",
-                keyword.name,
-                limit.to_text(),
-                measure.to_text()
-            ))),
+            _ => self.check_scalar(kind, text),
         }
     }
 
-    /// Checks the items of a list or the values of a map, and returns their number.
+    fn check_scalar(&self, kind: &ColumnDataType, text: &[u8]) -> Result<(), SchemaViolation> {
+        let unquoted = text.strip_circumfix(b"\"", b"\"").unwrap_or(text);
+        let number = || str::from_utf8(unquoted).unwrap_or_default();
+        for (keyword, limit) in &self.limits {
+            if keyword.measure == Measure::Characters {
+                check_count(keyword, limit, count_characters(text))?;
+            } else if !limit.order_of(kind, number()).is_some_and(|order| keyword.accepts.contains(&order)) {
+                return Err(violation(keyword.name, &limit.value, number()));
+            }
+        }
+        if let Some(divisor) = self.multiple_of.as_ref().filter(|divisor| !divisor.divides(kind, number())) {
+            return Err(violation("multipleOf", &divisor.value, number()));
+        }
+        if self.pattern.is_none() && self.format.is_none() {
+            return Ok(());
+        }
+        let string: Cow<'_, [u8]> = match unquoted.contains(&b'\\') {
+            true => json::unescaped(unquoted).collect(),
+            false => unquoted.into(),
+        };
+        let (keyword, operand) = match (self.format, &self.pattern) {
+            (Some(format), _) if !str::from_utf8(&string).is_ok_and(format.accepts) => ("format", format.name),
+            (_, Some(pattern)) if !pattern.is_match(&string) => ("pattern", pattern.source()),
+            _ => return Ok(()),
+        };
+        Err(violation(keyword, &JsonValue::String(operand.to_owned()), String::from_utf8_lossy(text)))
+    }
+
+    /// Checks the items of a list or the entries of a map, and returns their number.
     fn check_elements(&self, kind: &ColumnDataType, is_map: bool, text: &[u8]) -> Result<i64, SchemaViolation> {
-        let (mut at, mut count) = (1, 0);
+        let mut seen = self.has_unique_items.then(HashSet::new);
+        let mut at = 1;
+        let mut count = 0;
         while at + 1 < text.len() {
             let start = if is_map { string_end(text, at) + 1 } else { at };
             let end = value_end(text, start);
-            if let (Some(constraints), Some(value)) = (self.children.first(), text.get(start..end)) {
-                constraints.check(kind, value).map_err(|violation| match is_map {
-                    true => violation.in_key(String::from_utf8_lossy(&text[at..start - 1]).trim_matches('"')),
-                    false => violation.at_index(count),
-                })?;
+            let key = text.get(at..start - 1).unwrap_or_default();
+            let value = text.get(start..end).unwrap_or_default();
+            let locate = |violation: SchemaViolation| match is_map {
+                true => violation.in_key(String::from_utf8_lossy(key).trim_matches('"')),
+                false => violation.at_index(count),
+            };
+            if let Some(keys) = &self.keys {
+                keys.check(&ColumnDataType::String, key).map_err(|violation| locate(violation.of_key()))?;
             }
-            (at, count) = (end + 1, count + 1);
+            if let Some(constraints) = self.children.first() {
+                constraints.check(kind, value).map_err(locate)?;
+            }
+            if let Some(seen) = &mut seen
+                && !seen.insert(if value == b"-0.0" { &value[1..] } else { value })
+            {
+                return Err(locate(violation("uniqueItems", &JsonValue::Bool(true), "a repeated item")));
+            }
+            at = end + 1;
+            count += 1;
         }
         Ok(count as i64)
+    }
+}
+
+fn violation(keyword: &str, operand: &JsonValue, found: impl std::fmt::Display) -> SchemaViolation {
+    SchemaViolation::new(format!("violates \"{keyword}\": {}, found {found}", operand.to_text()))
+}
+
+fn check_count(keyword: &LimitKeyword, limit: &Bound, count: i64) -> Result<(), SchemaViolation> {
+    match limit.order_of_integer(count).is_some_and(|order| keyword.accepts.contains(&order)) {
+        true => Ok(()),
+        false => Err(violation(keyword.name, &limit.value, count)),
+    }
+}
+
+/// Whether the canonical definition `wider` is `narrower` without some of its constraints. Both have the same type.
+pub(super) fn has_fewer_constraints(wider: &Value, narrower: &Value) -> bool {
+    match wider {
+        Value::Object(members) => members.iter().all(|(key, member)| has_fewer_constraints(member, &narrower[key])),
+        _ => wider == narrower,
     }
 }
 
@@ -184,19 +372,6 @@ fn stable_float(number: &Number) -> Option<JsonValue> {
     let float = number.as_f64()?;
     let value = JsonValue::Float(float);
     json::deserialize::<f64>(&value.to_text()).is_ok_and(|read| read == float).then_some(value)
-}
-
-/// Compares two integers exactly, and other numbers as doubles.
-fn compare(value: &JsonValue, limit: &JsonValue) -> Option<Ordering> {
-    let float = |number: &JsonValue| match number {
-        JsonValue::Int(integer) => Some(*integer as f64),
-        JsonValue::Float(float) => Some(*float),
-        _ => None,
-    };
-    match (value, limit) {
-        (JsonValue::Int(value), JsonValue::Int(limit)) => Some(value.cmp(limit)),
-        _ => float(value)?.partial_cmp(&float(limit)?),
-    }
 }
 
 /// Counts the code points of a canonical JSON string.

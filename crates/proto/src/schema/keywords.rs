@@ -35,7 +35,9 @@ pub(crate) fn check_element(spec: &Map<String, Value>, type_name: &str) -> Resul
     if spec.get("properties").is_some_and(|properties| !properties.is_object()) {
         return Err("\"properties\" must be an object".to_owned());
     }
+    let has_required = spec.get("required").and_then(Value::as_array).is_some_and(|names| !names.is_empty());
     match spec.get("additionalProperties") {
+        Some(Value::Object(_)) if has_required => Err("is a map, which cannot have \"required\" keys".to_owned()),
         None | Some(Value::Bool(false) | Value::Object(_)) => Ok(()),
         Some(_) => Err("\"additionalProperties\" must be false or a schema".to_owned()),
     }

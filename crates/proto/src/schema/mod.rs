@@ -9,8 +9,10 @@ mod constraints;
 mod keywords;
 mod names;
 mod normalize;
+mod pattern;
 #[cfg(test)]
 mod tests;
+mod text_format;
 
 pub use binary::BinaryTextEncoding;
 pub use columns::{Column, ColumnDataType, ListOrMapElementType, OrderedColumns, Schema};

@@ -2,15 +2,20 @@
 //! (docs/reference/column-types.md#generated-schemas).
 //!
 //! A document that is already in the subset keeps its columns. Constraints are split off, and every keyword that
-//! restricts values but is not enforced yields a warning.
+//! restricts values but cannot be enforced is reported.
 
 use std::collections::{BTreeSet, HashSet};
 
 use serde_json::{Map, Value, json};
 
-use super::alternatives::{DefinitionExpander, Keywords, listed_values, type_names};
-use super::compile::{MAX_SCHEMA_NESTING, ONE_TYPE_REQUIRED, SchemaError};
-use super::constraints::{LIMIT_KEYWORDS, ValueConstraints, is_constraint_keyword};
+use super::alternatives::{DefinitionExpander, Keywords, is_same, listed_values, type_names};
+use super::columns::ColumnDataType;
+use super::compile::{MAX_SCHEMA_NESTING, ONE_TYPE_REQUIRED, SchemaError, scalar_kind};
+use super::constraints::{
+    ConstrainedType, LIMIT_KEYWORDS, TEXT_FORMAT_KEYWORD, ValueConstraints, is_constraint_keyword,
+};
+use super::pattern::PatternCompiler;
+use super::text_format::{ANNOTATION_FORMATS, TextFormat};
 
 /// Format of a decimal that is declared without precision and scale.
 const DEFAULT_DECIMAL_FORMAT: &str = "decimal(38,18)";
@@ -22,11 +27,12 @@ const GENERATOR_KEYWORDS: [&str; 3] = ["$schema", "$defs", "title"];
 const MAX_WARNINGS: usize = 50;
 
 /// JSON Schema keywords that restrict values and are never enforced.
-const UNENFORCED_KEYWORDS: [&str; 25] = [
+const UNENFORCED_KEYWORDS: [&str; 20] = [
     "$ref",
     "additionalItems",
     "allOf",
     "anyOf",
+    "const",
     "contains",
     "contentMediaType",
     "contentSchema",
@@ -35,19 +41,13 @@ const UNENFORCED_KEYWORDS: [&str; 25] = [
     "else",
     "if",
     "maxContains",
-    "maxProperties",
     "minContains",
-    "minProperties",
-    "multipleOf",
     "not",
     "oneOf",
-    "pattern",
     "patternProperties",
     "prefixItems",
-    "propertyNames",
     "then",
     "unevaluatedProperties",
-    "uniqueItems",
 ];
 
 /// The result of normalizing a document.
@@ -56,10 +56,13 @@ pub(super) struct NormalizedSchema {
     pub(super) document: Value,
     pub(super) constraints: ValueConstraints,
     pub(super) warnings: Vec<String>,
+    /// The first keyword that cannot be enforced. It is among the `warnings` too.
+    pub(super) unenforced: Option<SchemaError>,
 }
 
-/// Normalizes a schema document. Most malformed definitions are passed on for the compiler to reject.
-pub(super) fn normalize(document: &Value) -> Result<NormalizedSchema, SchemaError> {
+/// Normalizes a schema document. Most malformed definitions are passed on for the compiler to reject. A schema that
+/// `is_new` has a smaller budget for its patterns.
+pub(super) fn normalize(document: &Value, is_new: bool) -> Result<NormalizedSchema, SchemaError> {
     if !document.is_object() {
         return Err(SchemaError::Root("must be an object".to_owned()));
     }
@@ -69,16 +72,20 @@ pub(super) fn normalize(document: &Value) -> Result<NormalizedSchema, SchemaErro
         path: Vec::new(),
         warnings: Vec::new(),
         warning_count: 0,
+        patterns: PatternCompiler::new(is_new),
+        unenforced: None,
     };
-    let root = normalizer.definition(document, false).map_err(|reason| match normalizer.path_text() {
-        Some(path) => SchemaError::Column { path, reason },
-        None => SchemaError::Root(reason),
-    })?;
+    let root = normalizer.definition(document, false).map_err(|reason| normalizer.error(reason))?;
     let mut warnings = normalizer.warnings;
     if normalizer.warning_count > MAX_WARNINGS {
         warnings.push(format!("schema has {} more such warnings", normalizer.warning_count - MAX_WARNINGS));
     }
-    Ok(NormalizedSchema { document: root.keywords.into(), constraints: root.constraints, warnings })
+    Ok(NormalizedSchema {
+        document: root.keywords.into(),
+        constraints: root.constraints,
+        warnings,
+        unenforced: normalizer.unenforced,
+    })
 }
 
 /// One normalized definition.
@@ -103,6 +110,8 @@ struct SchemaNormalizer<'d> {
     path: Vec<PathStep<'d>>,
     warnings: Vec<String>,
     warning_count: usize,
+    patterns: PatternCompiler,
+    unenforced: Option<SchemaError>,
 }
 
 impl<'d> SchemaNormalizer<'d> {
@@ -110,6 +119,13 @@ impl<'d> SchemaNormalizer<'d> {
     fn path_text(&self) -> Option<String> {
         let text: String = self.path.iter().flat_map(|step| [step.separator, step.name]).collect();
         text.strip_prefix('.').map(str::to_owned)
+    }
+
+    fn error(&self, reason: String) -> SchemaError {
+        match self.path_text() {
+            Some(path) => SchemaError::Column { path, reason },
+            None => SchemaError::Root(reason),
+        }
     }
 
     fn warn(&mut self, message: std::fmt::Arguments<'_>) {
@@ -120,8 +136,12 @@ impl<'d> SchemaNormalizer<'d> {
         }
     }
 
-    fn warn_unenforced(&mut self, keyword: &str) {
-        self.warn(format_args!("{keyword:?} is not enforced"));
+    /// Records that a keyword of the current definition has no effect on which rows are accepted.
+    fn report_unenforced(&mut self, keyword: &str, reason: &str) {
+        self.warn(format_args!("{keyword:?} is not enforced: {reason}"));
+        if self.unenforced.is_none() {
+            self.unenforced = Some(self.error(format!("has {keyword:?}, which cannot be enforced: {reason}")));
+        }
     }
 
     fn nested(&mut self, step: PathStep<'d>, is_optional: bool) -> Result<NormalizedDefinition, String> {
@@ -151,24 +171,64 @@ impl<'d> SchemaNormalizer<'d> {
             "array" => self.array(&mut keywords, &mut normalized)?,
             _ => {}
         }
-        let is_enforceable = is_stored_as_declared(type_name, &normalized.keywords);
-        for limit in LIMIT_KEYWORDS.iter().filter(|limit| is_enforceable && limit.types.contains(&type_name)) {
-            if keywords.get(limit.name).and_then(|value| normalized.constraints.limit(limit, value)).is_some() {
-                keywords.remove(limit.name);
-            }
-        }
+        let of = constrained_type(type_name, &normalized.keywords);
+        self.constraints(&of, &mut keywords, &mut normalized)?;
         for (keyword, value) in keywords {
-            match keyword {
-                // Keys are always strings.
-                "propertyNames" if *value == json!({"type": "string"}) => {}
-                "const" => self.warn_unenforced(keyword),
-                _ if is_constraint_keyword(keyword) || UNENFORCED_KEYWORDS.contains(&keyword) => {
-                    self.warn_unenforced(keyword);
-                }
-                _ => self.copy(keyword, value, &mut normalized)?,
+            if is_always_satisfied(keyword, value, &of) {
+                continue;
+            }
+            if is_constraint_keyword(keyword) {
+                self.report_unenforced(keyword, "its value is invalid, or it does not apply to this type");
+            } else if UNENFORCED_KEYWORDS.contains(&keyword) {
+                self.report_unenforced(keyword, "it is not supported here; use a validator");
+            } else {
+                self.copy(keyword, value, &mut normalized)?;
             }
         }
         Ok(normalized)
+    }
+
+    /// Moves the constraints that can be enforced on the type `of` from `keywords` to `normalized`.
+    fn constraints(
+        &mut self,
+        of: &ConstrainedType,
+        keywords: &mut Keywords<'d>,
+        normalized: &mut NormalizedDefinition,
+    ) -> Result<(), String> {
+        let constraints = &mut normalized.constraints;
+        for limit in &LIMIT_KEYWORDS {
+            if keywords.get(limit.name).and_then(|value| constraints.limit(of, limit, value)).is_some() {
+                keywords.remove(limit.name);
+            }
+        }
+        if keywords.get("multipleOf").and_then(|divisor| constraints.require_multiple(of, divisor)).is_some() {
+            keywords.remove("multipleOf");
+        }
+        if let Some(Value::String(source)) = keywords.get("pattern").copied()
+            && of.is_string()
+        {
+            keywords.remove("pattern");
+            self.expander.charge(source.len())?;
+            match self.patterns.compile(source) {
+                Ok(pattern) => constraints.pattern = Some(pattern),
+                Err(reason) => self.report_unenforced("pattern", reason),
+            }
+        }
+        if let Some(format) = keywords.get(TEXT_FORMAT_KEYWORD).and_then(|name| TextFormat::from_name(name.as_str()?))
+            && *of == ConstrainedType::Scalar(ColumnDataType::String)
+            && constraints.format.is_none()
+        {
+            keywords.remove(TEXT_FORMAT_KEYWORD);
+            constraints.format = Some(format);
+        }
+        if keywords.get("uniqueItems").is_some_and(|flag| **flag == true)
+            && *of == ConstrainedType::List
+            && !contains_map(&normalized.keywords)
+        {
+            keywords.remove("uniqueItems");
+            constraints.has_unique_items = true;
+        }
+        Ok(())
     }
 
     /// Copies a keyword for the compiler to interpret or reject.
@@ -201,6 +261,9 @@ impl<'d> SchemaNormalizer<'d> {
             }
             types.extend(names);
         }
+        for keyword in self.expander.take_overridden() {
+            self.report_unenforced(keyword, "it stands both inside and beside a reference or union");
+        }
         let is_nullable = types.remove("null");
         // The values of all alternatives, if each has a list.
         let lists: Option<Vec<&[Value]>> = alternatives.iter().map(listed_values).collect();
@@ -217,8 +280,29 @@ impl<'d> SchemaNormalizer<'d> {
         };
         for alternative in &mut alternatives {
             alternative.remove("type");
-            if lists.is_some() && alternative.remove("const").is_none() {
+            let Some(constant) = alternative.remove("const") else {
+                if lists.is_some() {
+                    alternative.remove("enum");
+                }
+                continue;
+            };
+            // Some versions of pydantic write a constant in both ways.
+            let is_listed = listed_values(alternative).is_none_or(|values| values.contains(constant));
+            if lists.is_some() && is_listed {
                 alternative.remove("enum");
+            } else {
+                alternative.insert("const", constant);
+            }
+        }
+        if is_decimal {
+            // The pattern of the string only describes the number, whose alternative has the constraints.
+            if !alternatives.iter().all(|keywords| keywords.contains_key("pattern")) {
+                alternatives.iter_mut().for_each(|keywords| _ = keywords.remove("pattern"));
+            }
+            for keyword in ["minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "multipleOf"] {
+                if let Some(bound) = alternatives.iter().find_map(|keywords| keywords.get(keyword).copied()) {
+                    alternatives.iter_mut().for_each(|keywords| _ = keywords.entry(keyword).or_insert(bound));
+                }
             }
         }
         let mut keywords = self.common_keywords(&alternatives);
@@ -229,25 +313,22 @@ impl<'d> SchemaNormalizer<'d> {
         normalized.keywords.insert("type".to_owned(), declared);
         if let Some(lists) = lists {
             let values: Vec<&Value> = lists.into_iter().flatten().filter(|value| !value.is_null()).collect();
-            if !is_stored_as_declared(type_name, &normalized.keywords)
-                || normalized.constraints.allow(type_name, &values).is_none()
-            {
-                self.warn_unenforced("enum");
+            if normalized.constraints.allow(&constrained_type(type_name, &normalized.keywords), &values).is_none() {
+                self.report_unenforced("enum", "it must list scalars that the column can hold");
             }
         }
         Ok((type_name, keywords))
     }
 
-    /// Returns the keywords on which all alternatives agree, and warns of the others.
+    /// Returns the keywords on which all alternatives agree, and reports the others.
     fn common_keywords(&mut self, alternatives: &[Keywords<'d>]) -> Keywords<'d> {
         let all: Keywords<'d> = alternatives.iter().flatten().map(|(keyword, value)| (*keyword, *value)).collect();
         let mut common = Keywords::new();
         for (keyword, value) in all {
-            let is_same = |other: &&Value| std::ptr::eq(*other, value) || (is_small(value) && *other == value);
-            if alternatives.iter().all(|alternative| alternative.get(keyword).is_some_and(is_same)) {
+            if alternatives.iter().all(|keywords| keywords.get(keyword).is_some_and(|other| is_same(value, other))) {
                 common.insert(keyword, value);
-            } else {
-                self.warn_unenforced(keyword);
+            } else if keyword != "default" {
+                self.report_unenforced(keyword, "the members of the union differ in it");
             }
         }
         common
@@ -278,8 +359,14 @@ impl<'d> SchemaNormalizer<'d> {
                 normalized.keywords.insert("format".to_owned(), DEFAULT_DECIMAL_FORMAT.into());
             }
             (_, Some(name)) if is_text && !is_decimal_format && name != "date-time" && !name.starts_with("bytes") => {
-                self.warn(format_args!("format {name:?} is not enforced, values are stored as strings"));
+                normalized.constraints.format = TextFormat::from_name(name);
+                // zod defines each of its own formats by a pattern.
+                let is_covered = ANNOTATION_FORMATS.contains(&name) || keywords.contains_key("pattern");
+                if normalized.constraints.format.is_none() && !is_covered {
+                    self.report_unenforced("format", &format!("{name:?} is unknown; use a \"pattern\""));
+                }
             }
+            (Some(format), None) if !format.is_null() => self.report_unenforced("format", "it is not a string"),
             (Some(format), _) => self.copy("format", format, normalized)?,
             (None, _) => {}
         }
@@ -296,6 +383,12 @@ impl<'d> SchemaNormalizer<'d> {
                 keywords.remove("additionalProperties");
                 normalized.keywords.insert("additionalProperties".to_owned(), values.keywords.into());
                 normalized.constraints.set_children(vec![values.constraints]);
+                if keywords.get("required").is_some_and(|names| **names != json!([])) {
+                    self.report_unenforced("required", "a map has no required keys; declare \"properties\"");
+                }
+                if let Some(definition) = keywords.remove("propertyNames") {
+                    normalized.constraints.keys = self.key_constraints(definition)?;
+                }
             }
             return Ok(());
         };
@@ -321,9 +414,37 @@ impl<'d> SchemaNormalizer<'d> {
         Ok(())
     }
 
+    /// Returns the constraints that `propertyNames` puts on the keys of a map.
+    fn key_constraints(&mut self, definition: &'d Value) -> Result<Option<Box<ValueConstraints>>, String> {
+        let mut keys = NormalizedDefinition::default();
+        let alternatives = self.expander.alternatives(definition).unwrap_or_default();
+        let Ok([mut keywords]) = <[Keywords<'d>; 1]>::try_from(alternatives) else {
+            self.report_unenforced("propertyNames", "it must be one definition of a string");
+            return Ok(None);
+        };
+        let of = ConstrainedType::Scalar(ColumnDataType::String);
+        if let Some(values) = listed_values(&keywords) {
+            values.iter().try_for_each(|value| self.expander.charge_value(value))?;
+            if keys.constraints.allow(&of, &Vec::from_iter(values)).is_some() && keywords.remove("const").is_none() {
+                keywords.remove("enum");
+            }
+        }
+        if let Some(format) = keywords.get("format").and_then(|name| TextFormat::from_name(name.as_str()?)) {
+            keys.constraints.format = Some(format);
+            keywords.remove("format");
+        }
+        self.constraints(&of, &mut keywords, &mut keys)?;
+        let is_overridden = !self.expander.take_overridden().is_empty();
+        if is_overridden || keywords.iter().any(|(keyword, value)| *keyword != "type" || **value != "string") {
+            self.report_unenforced("propertyNames", "it may have only the constraints of a plain string");
+        }
+        Ok((!keys.constraints.is_empty()).then(|| Box::new(keys.constraints)))
+    }
+
     /// Normalizes the items of a list. A tuple whose members have one definition is a list too.
     fn array(&mut self, keywords: &mut Keywords<'d>, normalized: &mut NormalizedDefinition) -> Result<(), String> {
-        let members = match (keywords.remove("items"), keywords.get("prefixItems").copied()) {
+        let declared = keywords.remove("items");
+        let members = match (declared, keywords.get("prefixItems").copied()) {
             (Some(items @ Value::Object(_)), _) => std::slice::from_ref(items),
             (Some(Value::Array(members)), _) => members,
             (_, Some(Value::Array(members))) => {
@@ -332,6 +453,19 @@ impl<'d> SchemaNormalizer<'d> {
             }
             _ => return Ok(()),
         };
+        let rest = if declared.is_some_and(Value::is_array) { keywords.remove("additionalItems") } else { declared };
+        match rest {
+            Some(Value::Bool(false)) => {
+                let max_items = keywords.get("maxItems").and_then(|limit| limit.as_u64());
+                if max_items.is_none_or(|limit| limit > members.len() as u64) {
+                    self.report_unenforced("items", "a closed tuple needs \"maxItems\" with its length");
+                }
+            }
+            Some(Value::Object(_)) if declared.is_some_and(Value::is_array) => {
+                self.report_unenforced("additionalItems", "all items of a list have one definition");
+            }
+            _ => {}
+        }
         let mut items = None;
         for definition in members {
             let member = self.nested(PathStep { separator: "[]", name: "", definition }, false)?;
@@ -348,18 +482,33 @@ impl<'d> SchemaNormalizer<'d> {
     }
 }
 
-/// Whether a row's canonical text has the value that the publisher sent, so that constraints can be checked on it.
-/// Timestamps, decimals, binary values and 32-bit floats are rewritten.
-fn is_stored_as_declared(type_name: &str, keywords: &Map<String, Value>) -> bool {
-    let format = keywords.get("format").and_then(Value::as_str);
+/// Returns the type of a normalized definition whose JSON type is `type_name`.
+fn constrained_type(type_name: &str, keywords: &Map<String, Value>) -> ConstrainedType {
     match type_name {
-        "string" => format.is_none() && !keywords.contains_key("contentEncoding"),
-        "number" => format != Some("float"),
-        _ => true,
+        "array" => ConstrainedType::List,
+        "object" if is_map(keywords) => ConstrainedType::Map,
+        _ => scalar_kind(type_name, keywords).map_or(ConstrainedType::Other, ConstrainedType::Scalar),
     }
 }
 
-/// Whether comparing `value` takes constant time.
-fn is_small(value: &Value) -> bool {
-    !value.is_array() && !value.is_object() && value.as_str().is_none_or(|text| text.len() <= 64)
+fn is_map(keywords: &Map<String, Value>) -> bool {
+    keywords.get("additionalProperties").is_some_and(Value::is_object)
+}
+
+/// Whether a normalized definition is or contains a map, whose equal values can differ in the order of their entries.
+fn contains_map(keywords: &Map<String, Value>) -> bool {
+    let fields = keywords.get("properties").and_then(Value::as_object).into_iter().flat_map(Map::values);
+    is_map(keywords) || fields.chain(keywords.get("items")).filter_map(Value::as_object).any(contains_map)
+}
+
+/// Whether every value that the column can hold satisfies `keyword`.
+fn is_always_satisfied(keyword: &str, value: &Value, of: &ConstrainedType) -> bool {
+    match keyword {
+        "uniqueItems" => *value == false,
+        "contentMediaType" => *value == "application/octet-stream" || *value == "text/plain",
+        "propertyNames" => *value == json!({"type": "string"}),
+        // Undeclared fields of a struct are always rejected.
+        "unevaluatedProperties" => *value == false && *of != ConstrainedType::Map,
+        _ => false,
+    }
 }

@@ -53,19 +53,112 @@ fn references_and_unions_become_one_type() {
 }
 
 #[test]
-fn everything_that_is_not_enforced_has_a_warning() {
+fn values_that_are_stored_in_another_way_have_a_warning() {
     for (definition, expected) in [
-        (json!({"type": "string", "format": "uuid"}), "format \"uuid\" is not enforced"),
-        (json!({"type": "string", "pattern": "a"}), "\"pattern\" is not enforced"),
         (json!({"type": "string", "format": "decimal"}), "stored as decimal(38,18)"),
-        (json!({"type": "string", "format": "decimal(5,2)", "minimum": 0}), "\"minimum\" is not enforced"),
-        (json!({"type": "integer", "enum": ["a"]}), "\"enum\" is not enforced"),
-        (json!({"anyOf": [{"type": "string"}, {"const": "a"}]}), "\"const\" is not enforced"),
-        (json!({"anyOf": [{"type": "integer", "maximum": 1}, {"type": "number"}]}), "\"maximum\" is not enforced"),
         (json!({"type": "object", "properties": {"n": {"type": "integer", "default": 1}}}), "c.n: \"default\" is not"),
     ] {
         let (_, warnings) = normalized(definition);
         assert!(matches!(&warnings[..], [warning] if warning.contains(expected)), "{warnings:?}");
+    }
+}
+
+#[test]
+fn constraints_that_cannot_be_enforced_are_refused_unless_the_stream_has_rows() {
+    let map = json!({"type": "object", "additionalProperties": {"type": "integer"}});
+    let with = |base: &Value, keyword: &str, value: Value| {
+        let mut definition = base.clone();
+        definition[keyword] = value;
+        definition
+    };
+    for (definition, keyword) in [
+        (json!({"type": "string", "format": "isin"}), "format"),
+        (json!({"type": "integer", "format": 32}), "format"),
+        (json!({"type": "string", "pattern": "(a)\\1"}), "pattern"),
+        (json!({"type": "integer", "pattern": "1"}), "pattern"),
+        (json!({"type": "string", "format": "date-time", "minimum": 0}), "minimum"),
+        (json!({"type": "integer", "exclusiveMinimum": true}), "exclusiveMinimum"),
+        (json!({"type": "integer", "multipleOf": 0}), "multipleOf"),
+        (json!({"type": "integer", "not": {"const": 1}}), "not"),
+        (json!({"type": "integer", "enum": ["a"]}), "enum"),
+        (json!({"type": "string", "format": "decimal(5,2)", "enum": ["0.125"]}), "enum"),
+        (json!({"type": "string", "const": "a", "enum": ["b"]}), "const"),
+        (json!({"$ref": "#/$defs/Side", "enum": ["hold"]}), "enum"),
+        (json!({"anyOf": [{"type": "string"}, {"const": "a"}]}), "const"),
+        (json!({"anyOf": [{"type": "integer", "maximum": 1}, {"type": "number"}]}), "maximum"),
+        (json!({"type": "array", "prefixItems": [{"type": "boolean"}], "items": false}), "items"),
+        (json!({"type": "array", "items": map, "uniqueItems": true}), "uniqueItems"),
+        (with(&map, "required", json!(["a"])), "required"),
+        (with(&map, "propertyNames", json!(false)), "propertyNames"),
+        (with(&map, "propertyNames", json!({"minimum": 1})), "propertyNames"),
+    ] {
+        let document = root(definition);
+        assert!(refusal(&document).contains(&format!("{keyword:?}")), "{}", refusal(&document));
+        assert!(Schema::compile(&document, false).is_err(), "{document}");
+        assert!(Schema::compile(&document, true).is_ok(), "{document}");
+        let warnings = schema_warnings(&document);
+        assert!(warnings.iter().any(|it| it.contains(&format!("{keyword:?} is not enforced"))), "{warnings:?}");
+    }
+}
+
+#[test]
+fn constraints_apply_to_the_stored_value() {
+    let decimal = "decimal(30,2)";
+    for (definition, valid, invalid) in [
+        (json!({"type": "number", "format": decimal, "exclusiveMaximum": 1e20}), "99999999999999999999.99", "1e20"),
+        (json!({"type": "string", "format": decimal, "multipleOf": 0.05}), "-1.15", "1.16"),
+        (json!({"type": "string", "format": decimal, "enum": ["1.5", 2]}), "1.50", "1.51"),
+        (json!({"type": "number", "format": "float", "exclusiveMinimum": 0.1}), "0.11", "0.1"),
+        (json!({"type": "number", "format": "float", "minimum": 0.7}), "0.7", "0.69"),
+        (json!({"type": "number", "format": "float", "multipleOf": 0.1}), "0.3", "0.31"),
+        (json!({"type": "number", "format": "float", "enum": [0.1]}), "0.1", "0.2"),
+        (json!({"type": "number", "multipleOf": 0.25}), "1e300", "1e-300"),
+        (json!({"type": "integer", "multipleOf": 100}), "0", "150"),
+        (json!({"type": "integer", "multipleOf": 3}), "9007199254740993", "9007199254740992"),
+        (json!({"type": "string", "pattern": "^a\"\\n$"}), r#""a\u0022\n""#, r#""a\"n""#),
+        (json!({"type": "string", "const": "a", "enum": ["a"]}), r#""a""#, r#""b""#),
+        (json!({"type": "string", "format": "ipv4", "pattern": "^1"}), r#""192.0.2.1""#, r#""1""#),
+        (json!({"type": "string", "contentEncoding": "base16", "enum": ["AB"]}), r#""aB""#, r#""ac""#),
+        (json!({"type": "string", "contentEncoding": "base64", "maxLength": 4}), r#""AAAA""#, r#""AAAAAA==""#),
+        (
+            json!({"type": "string", "format": "date-time", "const": "2025-01-01T01:00:00+01:00"}),
+            r#""2025-01-01T00:00:00Z""#,
+            r#""2025-01-01T01:00:00Z""#,
+        ),
+        (json!({"type": "array", "items": {"type": "number"}, "uniqueItems": true}), "[1,2]", "[0,-0.0]"),
+        (json!({"type": "object", "additionalProperties": {"const": 1}, "minProperties": 1}), r#"{"a":1}"#, "{}"),
+        (
+            json!({"type": "object", "additionalProperties": {"const": 1}, "propertyNames": {"$ref": "#/$defs/Side"}}),
+            r#"{"buy":1}"#,
+            r#"{"buy":1,"hold":1}"#,
+        ),
+    ] {
+        assert_eq!(normalized(definition.clone()).1, Vec::<String>::new());
+        let schema = Schema::compile_new(&root(definition), true).unwrap();
+        let accepts = |schema: &Schema, value: &str| {
+            let row = format!(r#"{{"c":{value}}}"#);
+            PublishFrameParser::new().parse(Some(schema), PublishFrameFormat::Plain, row.as_bytes()).is_ok()
+        };
+        assert!(accepts(&schema, valid) && !accepts(&schema, invalid), "{}", schema.canonical());
+        assert!(accepts(&schema.without_constraints(), invalid), "{}", schema.canonical());
+        // Clients read the canonical schema without normalizing it.
+        let document = serde_json::from_str(schema.canonical()).unwrap();
+        assert_eq!(Schema::compile_types(&document), Ok(schema.without_constraints()));
+    }
+}
+
+#[test]
+fn added_constraints_are_told_from_changed_ones() {
+    let compile = |definition| Schema::compile(&root(definition), true).unwrap();
+    let stored = compile(json!({"type": "integer", "minimum": 0}));
+    assert!(compile(json!({"type": "integer", "minimum": 0, "multipleOf": 2})).only_adds_constraints_to(&stored));
+    for other in [
+        json!({"type": "integer", "minimum": 0}),
+        json!({"type": "integer", "minimum": 1, "multipleOf": 2}),
+        json!({"type": "integer", "multipleOf": 2}),
+        json!({"type": "number", "minimum": 0, "multipleOf": 2}),
+    ] {
+        assert!(!compile(other).only_adds_constraints_to(&stored));
     }
 }
 
