@@ -101,10 +101,12 @@ fn base_type(property: &Value) -> Value {
 fn strip_changeable_keywords(schema: &mut Value) {
     match schema {
         Value::Object(entries) => {
-            // A member whose value is an object is a field that is named like a keyword.
-            entries.retain(|key, value| value.is_object() || !is_constraint_keyword(key));
+            entries.retain(|key, _| !is_constraint_keyword(key));
             for (key, value) in entries {
-                if key == "contentEncoding" && value.is_string() {
+                if let ("properties", Value::Object(fields)) = (key.as_str(), &mut *value) {
+                    // A field may be named like a keyword.
+                    fields.values_mut().for_each(strip_changeable_keywords);
+                } else if key == "contentEncoding" && value.is_string() {
                     *value = "bytes".into();
                 } else {
                     strip_changeable_keywords(value);

@@ -1,6 +1,6 @@
 //! Checks for the schema compiler.
 
-use streamcast_proto::{MAX_CANONICAL_SCHEMA_BYTES, Schema};
+use streamcast_proto::{MAX_CANONICAL_SCHEMA_BYTES, Schema, schema_warnings};
 
 /// Checks that stricter modes accept a subset, and that the canonical form of a schema compiles to the same schema.
 pub fn check_schema(text: &[u8]) {
@@ -10,7 +10,8 @@ pub fn check_schema(text: &[u8]) {
     let durable = Schema::compile(&document, true);
     // Each stricter mode accepts a subset of the previous mode.
     assert!(Schema::compile_new(&document, true).is_err() || durable.is_ok());
-    assert!(durable.is_err() || live.is_ok());
+    // Only a durable stream opens with a constraint that is not enforced.
+    assert!(durable.is_err() || live.is_ok() || !schema_warnings(&document).is_empty());
     assert!(Schema::compile_strict(&document, true).is_err() || durable.is_ok());
     // Normalization keeps the columns of a schema that needs none.
     if let (Ok(types), Ok(live)) = (&types, &live) {

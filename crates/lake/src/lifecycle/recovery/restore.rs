@@ -77,7 +77,7 @@ impl DeclaredTableLayout {
     }
 
     /// Describes how the declaration differs from the given schema and sort order, or returns `None` if it matches.
-    /// A declaration also matches a schema that has its columns and no constraints.
+    /// A declaration also matches a schema that has its columns and only some of its constraints.
     #[must_use]
     pub fn describe_mismatch(&self, schema_canonical: &str, sort_by: &[String]) -> Option<String> {
         if self.schema_canonical.as_ref().is_some_and(|declared| declared != schema_canonical)
@@ -89,13 +89,15 @@ impl DeclaredTableLayout {
             .then(|| format!("with --sort-by {}", self.sort_by.join(",")))
     }
 
-    /// Whether the declared schema is the given one plus constraints. Earlier releases stored no constraints, and
-    /// neither does an Iceberg table.
+    /// Whether the declared schema is the given one plus constraints. A stream stores only the constraints that were
+    /// enforced when its log began, and an Iceberg table stores none.
     #[must_use]
     pub fn only_adds_constraints(&self, schema_canonical: &str) -> bool {
+        let compile = |canonical: &str| Schema::compile_text(canonical, true).ok();
         let declared = self.schema_canonical.as_deref().filter(|declared| *declared != schema_canonical);
-        let declared = declared.and_then(|declared| Schema::compile_text(declared, true).ok());
-        declared.is_some_and(|declared| declared.without_constraints().canonical() == schema_canonical)
+        declared
+            .and_then(compile)
+            .is_some_and(|declared| compile(schema_canonical).is_some_and(|it| declared.only_adds_constraints_to(&it)))
     }
 }
 
