@@ -42,6 +42,22 @@ impl StreamRegistry {
 }
 
 impl ExternalChangeGuard<'_> {
+    /// Takes over a declaration that was added to the journal under this guard, as a restore does. It must have no
+    /// pending operation.
+    ///
+    /// # Errors
+    /// Fails if the journal cannot be read or the declaration is corrupt.
+    pub(crate) fn load_declaration(&self) -> Result<(), StreamRegistryError> {
+        let inner = &self.registry.0;
+        let Some(store) = inner.store() else { return Ok(()) };
+        if let Some(record) = store.declaration(&self.name)? {
+            let mut state = inner.state();
+            state.records.insert(self.name.clone(), record);
+            state.collection += 1;
+        }
+        Ok(())
+    }
+
     fn reload(&self) -> Result<(), StreamRegistryError> {
         let inner = &self.registry.0;
         let Some(store) = inner.store().filter(|_| self.registry.declares(&self.name)) else { return Ok(()) };
