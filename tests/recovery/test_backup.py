@@ -1,6 +1,7 @@
 """`backup`, `backup --verify` and `restore --backup`."""
 
 import asyncio
+import hashlib
 import json
 import os
 import shutil
@@ -9,8 +10,8 @@ from itertools import count
 
 from recovery.test_publisher_state import entries, mark, send
 from support.batch_api_client import Api
-from support.broker import A, Broker, StartFailed, eventually, http, rows, stream
-from support.cli_case import CliTestCase
+from support.broker import A, Broker, Closed, StartFailed, eventually, http, rows, stream
+from support.cli_case import CliTestCase, declare, wait_for_operations
 from support.lake_broker import LakeBroker, offsets_of
 from support.lake_case import SharedBucketMixin, s3_env, s3_head
 from support.stored import files_containing, read_files
@@ -31,6 +32,13 @@ def ids(broker: Broker) -> list[int]:
 
 def steps(value) -> dict:
     return os.environ | {"STREAMCAST_STEPS": str(value)}
+
+
+def flip_a_bit_of_a_row(path) -> None:
+    """Damages the first row group of a Parquet file, and leaves its size and its footer."""
+    content = bytearray(path.read_bytes())
+    content[30] ^= 1
+    path.write_bytes(content)
 
 
 class BackupCase(CliTestCase):
@@ -171,6 +179,61 @@ class Contents(BackupCase):
             await broker.start()
             await self.control(broker, "show", "stopped", fails=True)
 
+    async def test_declarations_return_to_a_running_broker(self):
+        async with Broker(registry={}) as broker:
+            for name in ("r", "stopped", "retired"):
+                await self.control(broker, "create", name, "--schema", schema_file(broker, A), "--max-replay", "5")
+                await broker.publish(name, rows(1, 2))
+            await self.control(broker, "stop", "stopped")
+            broker.tool("retire", "retired")
+            await declare(broker, "unserved", A)
+            await wait_for_operations(broker, "unserved")
+            views = [await self.control(broker, "show", name) for name in ("r", "stopped", "retired", "unserved")]
+            broker.tool("backup", str(broker.home / "backup"))
+            await broker.stop()
+            broker.root = broker.home / "new"
+            await broker.start()
+            for _ in "restore", "repeat":
+                await self.restore(broker, "new")
+                for before in views:
+                    after = await self.control(broker, "show", before["name"])
+                    for member in ("definition", "revision", "stream_id", "desired"):
+                        self.assertEqual(after[member], before[member])
+                    self.assertEqual(after["observed"]["state"], before["observed"]["state"])
+                self.assertEqual(ids(broker), [1, 2])
+                for name in ("stopped", "retired"):
+                    with self.assertRaises(Closed):
+                        await broker.attach(name, "?publish")
+                await broker.restart()
+            await self.control(broker, "serve", "stopped")
+            self.assertGreater((await broker.publish("stopped", rows(3, 1)))[0]["ok"][0], GAP)
+            async with Broker() as other:
+                refusal = await self.command("restore", "--backup", broker.home / "backup", "--root", other.root, code=2)
+                self.assertIn("[restore_declaration_refused]", refusal)
+                self.assertEqual((await http(other.port, "GET", "/v1/streams/r")).code, 404)
+
+    async def test_erased_rows_are_in_no_file_of_the_backup(self):
+        async with Broker(stream("r", A, sort_by=["name"])) as broker:
+            # One file loses its first row, one a row inside it, and one all its rows.
+            await broker.publish("r", rows(1, 1, "secret"), rows(2, 2))
+            broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
+            for frames in (rows(4, 1), rows(5, 1, "secret"), rows(6, 1)), (rows(7, 2, "secret"),):
+                await broker.publish("r", *frames)
+                broker.tool("flush", "r")
+            await broker.publish("r", rows(9, 1, "secret"), rows(10, 1))
+            with closing(Api(broker.port)) as api:
+                api.erase("r", where={"name": "secret"})
+            written = await self.json("backup", broker.home / "backup", "--root", broker.root)
+            self.assertEqual(written["streams"][0]["rows"], 5)
+            await self.command("backup", "--verify", broker.home / "backup")
+            await broker.stop()
+            await self.restore(broker, "new")
+            broker.config["streams"] = []
+            await broker.start()
+            self.assertEqual(ids(broker), [2, 3, 4, 6, 10])
+            self.assertEqual(broker.tool("query", "--format", "csv", "SELECT sum(id) AS n FROM r").split(), ["n", "25"])
+            self.assertEqual(files_containing(b"secret", read_files(broker.home / "backup") | read_files(broker.root)), [])
+
     async def test_tables_go_only_to_an_unused_location(self):
         async with publishing() as broker:
             await broker.publish("r", rows(1, 2))
@@ -223,17 +286,61 @@ class Faults(BackupCase):
             self.assertIn("it is missing", await self.command("backup", "--verify", backup, code=4))
             self.assertEqual(list(await self.restore(broker, "new", "s")), ["s"])
 
-    async def test_backup_refuses_a_used_directory_and_a_damaged_stream(self):
+    async def test_backup_refuses_a_used_directory(self):
         async with Broker(stream("r", A), stream("s", A)) as broker:
             await self.prepared(broker)
             broker.tool("backup", str(broker.home / "backup"))
             for directory in (broker.home / "backup", broker.home, broker.root / "inside"):
                 self.assertIn("[backup_directory_unusable]", await self.command("backup", directory, "--root", broker.root, code=2))
             self.assertFalse((broker.root / "inside").exists())
-            lost = next(broker.root.glob("r/r-v2/**/*.parquet"))
-            lost.unlink()
-            self.assertIn(lost.name, await self.command("backup", broker.home / "next", "--root", broker.root, code=4))
-            await self.command("backup", broker.home / "next", "s", "--root", broker.root)
+
+    async def test_damaged_stream_is_named_and_the_others_can_be_restored(self):
+        def truncate(path):
+            path.write_bytes(path.read_bytes()[:20])
+
+        damages = [
+            ("r/r-v2/**/*.parquet", os.unlink), ("r/r-v2/**/*.parquet", flip_a_bit_of_a_row),
+            ("r/r/**/data/**/*.parquet", flip_a_bit_of_a_row), ("r/r/**/metadata/*.avro", truncate), ("r/r.metadata/*.json", truncate),
+        ]
+        async with Broker(stream("r", A), stream("s", A)) as broker:
+            await self.prepared(broker)
+            original, backup = broker.root, broker.home / "backup"
+            for number, (pattern, damage) in enumerate(damages):
+                intact = {path: path.read_bytes() for path in original.glob(pattern)}
+                for path in intact:
+                    damage(path)
+                self.assertIn('stream "r"', await self.command("backup", backup, "--root", original, code=4), pattern)
+                self.assertEqual([path.name for path in (backup / "streams").iterdir()], ["s"])
+                restore = ("restore", "--backup", backup, "--root", broker.home / f"new-{number}")
+                for args in ("backup", "--verify", backup), (*restore, "r"), restore:
+                    self.assertRegex(await self.command(*args, code=4), r'(?s)lacks stream "r".*\[backup_partial\]')
+                self.assertTrue((await self.restore(broker, f"new-{number}", "s"))["s"]["was_restored"])
+                self.assertEqual(broker.tool("query", "--format", "csv", "SELECT id FROM s").split(), ["id", "1"])
+                shutil.rmtree(backup)
+                for path, content in intact.items():
+                    path.write_bytes(content)
+
+    async def test_backup_that_copied_nothing_can_be_repeated(self):
+        async with Broker(stream("r", A), stream("s", A)) as broker:
+            await self.prepared(broker)
+            flip_a_bit_of_a_row(next(broker.root.glob("r/r-v2/**/*.parquet")))
+            backup = ("backup", broker.home / "backup", "--root", broker.root)
+            self.assertIn("[stream_not_backed_up]", await self.command(*backup, "r", code=4))
+            await self.command(*backup, "s")
+
+    async def test_verify_reads_the_rows_of_a_file_that_was_damaged_before_it_was_copied(self):
+        async with Broker(stream("r", A), stream("s", A)) as broker:
+            await self.prepared(broker)
+            backup = broker.home / "backup"
+            broker.tool("backup", str(backup))
+            path = next(backup.glob("streams/r/*.parquet"))
+            before = hashlib.sha256(path.read_bytes()).hexdigest()
+            flip_a_bit_of_a_row(path)
+            text = (backup / "backup.json").read_text().replace(before, hashlib.sha256(path.read_bytes()).hexdigest())
+            manifest = json.loads(text)
+            manifest["sha256"] = hashlib.sha256(json.dumps(manifest["contents"], separators=(",", ":")).encode()).hexdigest()
+            (backup / "backup.json").write_text(json.dumps(manifest))
+            self.assertIn(f"{path} is corrupt: checksum mismatch", await self.command("backup", "--verify", backup, code=4))
 
     async def test_killed_backup_is_refused_and_can_be_repeated(self):
         async with Broker(stream("r", A), stream("s", A)) as broker:
@@ -319,6 +426,9 @@ class InBucket(SharedBucketMixin, BackupCase):
             await broker.publish(1, 1_200)
             await self.command("flush", "t", "--evict", *options)
             await self.command("backup", broker.home / "backup", *options)
+            await http(broker.port, "POST", "/v1/streams/t/erasures", body=b'{"where":{"id":{"gt":1000}}}')
+            after_erasure = await self.json("backup", broker.home / "erased", *options)
+            self.assertEqual(after_erasure["streams"][0]["rows"], 1_000)
             broker.stop()
             original = self.store.keys("tables", f"{self.bucket_prefix}/old")
             shutil.rmtree(broker.root)

@@ -79,7 +79,7 @@ mod snapshot;
 
 pub use backup::{
     BackupError, BackupProgress, BackupRestore, BackupStreamSummary, BackupSummary, IncompleteRestoreMarker,
-    RestoredBackupStream, verify_backup, write_backup,
+    OmittedStream, RestoredBackupStream, verify_backup, write_backup,
 };
 pub use catalog::{
     CATALOG_FILE, CatalogError, LogFileListView, LogId, ParquetFileCatalog, ParquetFileEntry, ParquetFileOrigin,

@@ -19,7 +19,8 @@ const PROGRESS_TEMPLATE: &str = "[{bar:30}] {pos}/{len} streams  {msg}";
 /// Write a self-contained backup, or verify one
 ///
 /// The backup holds every row that was acknowledged before it began, including rows in buckets. Publishers and
-/// subscribers are not paused. An interrupted backup can be repeated with the same directory.
+/// subscribers are not paused. An interrupted backup can be repeated with the same directory. If a stream is damaged,
+/// the others are backed up, and the command fails with its name.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["backup /backups/monday", "backup /backups/trades trades", "backup --verify /backups/monday"]))]
 pub(crate) struct BackupCommandArgs {
@@ -29,7 +30,7 @@ pub(crate) struct BackupCommandArgs {
     /// Back up only these streams [default: all]
     #[arg(value_name = "STREAM")]
     streams: Vec<String>,
-    /// Check the checksums of the backup in DIR instead; needs no broker and no data root
+    /// Check the checksums and read every row of the backup in DIR instead; needs no broker and no data root
     #[arg(long, conflicts_with_all = ["streams", "url"])]
     verify: bool,
     #[command(flatten)]

@@ -7,7 +7,11 @@ use streamcast_journal::JournalError;
 use streamcast_store::StoreError;
 use streamcast_table::{ParquetCodecError, TableError};
 
+use super::format::OmittedStream;
 use crate::{CatalogError, LifecycleError, MetadataError};
+
+/// Maximum number of omitted streams whose reason is in a message. An unreachable bucket gives all of them the same.
+const MAX_REASONS: usize = 5;
 
 /// Failure to write, verify or restore a backup.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
@@ -71,17 +75,39 @@ pub enum BackupError {
         /// Name of the stream.
         stream: String,
     },
-    /// No attempt produced a consistent copy of a stream.
-    #[error("cannot back up stream {stream:?}: {reason}")]
+    /// None of the streams could be copied, so there is no backup.
+    #[error("cannot back up {}", describe(omitted))]
+    #[diagnostic(code(stream_not_backed_up), help("Check the stream with `show`, repair it, and run `backup` again."))]
+    NothingCopied {
+        /// The streams.
+        omitted: Vec<OmittedStream>,
+    },
+    /// Some streams could not be copied. The backup of the others is complete.
+    #[error("the backup in {} lacks {}", path.display(), describe(omitted))]
     #[diagnostic(
-        code(stream_not_backed_up),
-        help("Check the stream with `show`. To back up the other streams, name them after the directory.")
+        code(backup_partial),
+        help(
+            "Only the other streams can be restored from this backup. Repair the named ones and back them up to a new \
+             directory, or restore them from an earlier backup."
+        )
     )]
-    StreamInconsistent {
+    Partial {
+        /// The backup directory.
+        path: PathBuf,
+        /// The streams that are not in the backup.
+        omitted: Vec<OmittedStream>,
+    },
+    /// A declared stream cannot be restored into this running broker.
+    #[error("stream {stream:?} was declared through the control API, but {reason}")]
+    #[diagnostic(
+        code(restore_declaration_refused),
+        help("Restore it into a broker that has [registry], and no [[stream]] of that name, in its configuration.")
+    )]
+    DeclarationRefused {
         /// Name of the stream.
         stream: String,
-        /// The reason that the last attempt was discarded.
-        reason: String,
+        /// Why the declaration would have no effect.
+        reason: &'static str,
     },
     /// The caller stopped the backup.
     #[error("the backup was cancelled because the broker is shutting down")]
@@ -121,6 +147,15 @@ impl BackupError {
     pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { action, path: path.to_owned(), source }
     }
+}
+
+/// Names all `omitted` streams, the first ones with their reasons.
+fn describe(omitted: &[OmittedStream]) -> String {
+    let parts = omitted.iter().enumerate().map(|(index, OmittedStream { stream, reason })| match index {
+        ..MAX_REASONS => format!("stream {stream:?}: {reason}"),
+        _ => format!("stream {stream:?}"),
+    });
+    parts.collect::<Vec<_>>().join("; ")
 }
 
 macro_rules! from_lifecycle_errors {

@@ -47,12 +47,21 @@ pub struct BackupSummary {
 pub struct BackupStreamSummary {
     /// Name of the stream.
     pub stream: String,
-    /// Number of rows in the stream's files, including erased or expired rows that were not yet deleted.
+    /// Number of rows in the stream's files.
     pub rows: u64,
     /// Size of the stream's files in bytes.
     pub bytes: u64,
     /// Offset that the stream's next row would have had.
     pub end_offset: i64,
+}
+
+/// A stream that could not be copied into a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OmittedStream {
+    /// Name of the stream.
+    pub stream: String,
+    /// Why the copy failed, in one line.
+    pub reason: String,
 }
 
 /// A stream's state at one journal commit, apart from its holes and receipts.

@@ -13,7 +13,7 @@ use streamcast_proto::{check_durable_name, json};
 use streamcast_sys::throttle;
 
 use super::error::BackupError;
-use super::format::{BackupProgress, BackupStreamSummary, BackupSummary, stream_directory};
+use super::format::{BackupProgress, BackupStreamSummary, BackupSummary, OmittedStream, stream_directory};
 use crate::metadata::files;
 
 pub(super) const MANIFEST_FILE: &str = "backup.json";
@@ -41,6 +41,9 @@ pub(super) struct BackupManifest {
     pub streams: Vec<ManifestStream>,
     /// The control API's declarations and pending operations, if the data root has a registry.
     pub registry: Option<RegistryContents>,
+    /// The streams that could not be copied. An empty list is not stored, and so is not part of the checksum.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<OmittedStream>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -132,6 +135,14 @@ impl BackupManifest {
         HEXLOWER.encode(&Sha256::digest(to_json(self)))
     }
 
+    /// Fails with [`BackupError::Partial`] if a stream could not be copied into the directory `backup`.
+    pub(super) fn check_not_partial(&self, backup: &Path) -> Result<(), BackupError> {
+        match self.omitted.is_empty() {
+            true => Ok(()),
+            false => Err(BackupError::Partial { path: backup.to_owned(), omitted: self.omitted.clone() }),
+        }
+    }
+
     pub(super) fn summary(&self, backup: &Path) -> BackupSummary {
         let streams = self.streams.iter().map(|stream| BackupStreamSummary {
             stream: stream.name.clone(),
@@ -154,16 +165,6 @@ impl BackupManifest {
         }
         Ok(())
     }
-}
-
-/// Checks that the directory `backup` holds a complete backup whose files all match their checksums. Blocks.
-///
-/// # Errors
-/// [`BackupError::Incomplete`], [`BackupError::Corrupt`] for the first file that differs, or an I/O error.
-pub fn verify_backup(backup: &Path, report: &mut dyn FnMut(&BackupProgress)) -> Result<BackupSummary, BackupError> {
-    let manifest = BackupManifest::read(backup)?;
-    manifest.verify(backup, report)?;
-    Ok(manifest.summary(backup))
 }
 
 pub(super) fn to_json(value: &impl Serialize) -> Vec<u8> {

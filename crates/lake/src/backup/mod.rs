@@ -8,10 +8,11 @@ mod format;
 mod manifest;
 mod restore;
 mod stream_copy;
+mod verify;
 mod write;
 
 pub use error::BackupError;
-pub use format::{BackupProgress, BackupStreamSummary, BackupSummary};
-pub use manifest::verify_backup;
+pub use format::{BackupProgress, BackupStreamSummary, BackupSummary, OmittedStream};
 pub use restore::{BackupRestore, IncompleteRestoreMarker, RestoredBackupStream};
+pub use verify::verify_backup;
 pub use write::write_backup;

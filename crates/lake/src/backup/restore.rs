@@ -124,10 +124,14 @@ impl BackupRestore {
         let mut manifest = BackupManifest::read(directory)?;
         Self::check_outside(directory, root)?;
         published.and_then(file_uri_to_path).map_or(Ok(()), |tables| Self::check_outside(directory, &tables))?;
+        let is_selected = |name: &String| streams.is_empty() || streams.contains(name);
+        manifest.omitted.retain(|omitted| is_selected(&omitted.stream));
+        if !streams.is_empty() {
+            manifest.check_not_partial(directory)?;
+        }
         if let Some(stream) = streams.iter().find(|name| manifest.streams.iter().all(|entry| entry.name != **name)) {
             return Err(BackupError::StreamNotInBackup { stream: stream.clone() });
         }
-        let is_selected = |name: &String| streams.is_empty() || streams.contains(name);
         manifest.streams.retain(|entry| is_selected(&entry.name));
         manifest.registry.iter_mut().for_each(|registry| registry.retain(|declared| is_selected(&declared.name)));
         manifest.verify(directory, report)?;
@@ -154,6 +158,14 @@ impl BackupRestore {
     #[must_use]
     pub fn registry(&self) -> Option<&RegistryContents> {
         self.manifest.registry.as_ref()
+    }
+
+    /// Checks that the selected streams are all that was asked for.
+    ///
+    /// # Errors
+    /// [`BackupError::Partial`] if all streams were asked for, and one could not be copied into the backup.
+    pub fn check_not_partial(&self) -> Result<(), BackupError> {
+        self.manifest.check_not_partial(&self.directory)
     }
 
     /// Checks that `stream` can be restored into the data root of `lake`. Returns its record's end offset and its
@@ -341,7 +353,10 @@ impl<J: JournalAccess> DataRoot<J> {
 }
 
 /// Reads a stream's state, including its receipts, and its holes.
-fn read_state(directory: &Path, entry: &ManifestStream) -> Result<(BackupStreamState, OffsetHolesFile), BackupError> {
+pub(super) fn read_state(
+    directory: &Path,
+    entry: &ManifestStream,
+) -> Result<(BackupStreamState, OffsetHolesFile), BackupError> {
     let path = directory.join(STATE_FILE);
     let mut state: BackupStreamState = read_json(&path)?;
     // Validate the metadata, because its names are joined to paths.

@@ -4,18 +4,23 @@
 //! are immutable, so together they are the stream at that commit, whatever happens afterwards. If the list and the
 //! transaction do not fit together, or a listed file is deleted before it is copied, the attempt is repeated. Copied
 //! files are kept across attempts, so each attempt has less to do.
+//!
+//! Every copy is decoded, and rewritten if it holds rows that were erased or had expired at that commit.
 
 use std::collections::{HashMap, HashSet};
+use std::convert::Infallible;
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use streamcast_journal::{JournalRowReader, PublisherState};
-use streamcast_proto::JournalStreamMetadata;
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
 use streamcast_store::{StoreError, local_uri};
 use streamcast_sys::{failpoint, now_us, remove_durable};
 use streamcast_table::{
-    IcebergTable, JsonToParquetWriter, ParquetSource, ParquetWriteOptions, TableLayout, read_data_file,
+    DataFile, FileNameFormat, IcebergTable, JsonToParquetWriter, ParquetSource, ParquetWriteOptions, TableLayout,
+    read_offset_ranges, rewrite_without_rows,
 };
 
 use super::error::BackupError;
@@ -23,6 +28,7 @@ use super::format::{
     BackupStreamState, HOLES_FILE, RECEIPTS_PREFIX, STATE_FILE, describes, logs, portable_metadata, stream_directory,
 };
 use super::manifest::{ManifestFile, ManifestStream, to_json};
+use super::verify::{check_coverage, decode_file};
 use crate::TableMaintenanceService;
 use crate::lifecycle::finish_log::layout;
 use crate::metadata::{
@@ -43,10 +49,21 @@ const JOURNAL_FILE_BYTES: u64 = 256 << 20;
 /// Maximum number of receipts per file.
 const RECEIPTS_PER_FILE: usize = 16 << 10;
 
+/// The result of copying one stream. Only a copied stream leaves files in the backup.
+pub(super) enum CopyOutcome {
+    Copied(ManifestStream),
+    /// The stream was deleted meanwhile.
+    Deleted,
+    /// The stream cannot be copied, for this reason.
+    Failed(String),
+}
+
 /// The reason that an attempt produced no copy.
 enum AttemptFailure {
     /// The stream changed during the attempt, or is damaged.
     Inconsistent(String),
+    /// The stream is damaged, so a further attempt would fail too.
+    Damaged(String),
     Failed(BackupError),
 }
 
@@ -66,8 +83,23 @@ struct SourceFile {
     size_bytes: u64,
 }
 
-/// A file in the backup, and the number of rows in it.
-type WrittenFile = (ManifestFile, u64);
+/// A Parquet file in the backup.
+#[derive(Clone)]
+struct RowFile {
+    entry: ManifestFile,
+    contents: DataFile,
+}
+
+/// A stream's part of the journal at one commit.
+struct JournalCopy {
+    /// The state without its file lists.
+    state: BackupStreamState,
+    /// The offsets that hold no rows, ascending.
+    holes: Vec<Range<i64>>,
+    unsealed: Vec<RowFile>,
+    /// The files with the holes and the receipts.
+    other_files: Vec<ManifestFile>,
+}
 
 /// The copy of one stream.
 pub(super) struct StreamCopy<'a> {
@@ -75,10 +107,8 @@ pub(super) struct StreamCopy<'a> {
     reader: &'a JournalRowReader,
     stream: &'a str,
     directory: PathBuf,
-    /// The Parquet files copied so far, by source URI.
-    copies: HashMap<String, WrittenFile>,
-    /// Number of files written so far, which makes their names unique.
-    sequence: u64,
+    /// The Parquet files copied so far, by source URI; `None` for a file that has no rows left.
+    copies: HashMap<String, Option<RowFile>>,
     report_bytes: &'a mut dyn FnMut(u64) -> Result<(), BackupError>,
 }
 
@@ -91,23 +121,35 @@ impl<'a> StreamCopy<'a> {
         report_bytes: &'a mut dyn FnMut(u64) -> Result<(), BackupError>,
     ) -> Self {
         let directory = stream_directory(backup, stream);
-        Self { lake, reader, stream, directory, copies: HashMap::new(), sequence: 0, report_bytes }
+        Self { lake, reader, stream, directory, copies: HashMap::new(), report_bytes }
     }
 
-    /// Copies the stream and returns its manifest entry, or `None` if the stream was deleted.
-    pub(super) fn run(mut self) -> Result<Option<ManifestStream>, BackupError> {
-        let (mut reason, mut identical) = (String::new(), 0);
+    /// Copies the stream. Fails only if the whole backup must end.
+    pub(super) fn run(mut self) -> Result<CopyOutcome, BackupError> {
+        let outcome = match self.copy_with_retries() {
+            Ok(outcome) => outcome,
+            Err(BackupError::Cancelled) => return Err(BackupError::Cancelled),
+            Err(error) => CopyOutcome::Failed(error.coded().to_string()),
+        };
+        match &outcome {
+            CopyOutcome::Copied(entry) => self.delete_unlisted(entry)?,
+            CopyOutcome::Deleted | CopyOutcome::Failed(_) => remove_durable(&self.directory, fs::remove_dir_all)
+                .map_err(BackupError::io("delete", &self.directory))?,
+        }
+        Ok(outcome)
+    }
+
+    fn copy_with_retries(&mut self) -> Result<CopyOutcome, BackupError> {
+        let mut reason = String::new();
+        let mut identical = 0;
         for _ in 0..MAX_ATTEMPTS {
-            let Some((record, _)) = self.reader.stream(self.stream)? else {
-                remove_durable(&self.directory, fs::remove_dir_all)
-                    .map_err(BackupError::io("delete", &self.directory))?;
-                return Ok(None);
-            };
+            let Some((record, _)) = self.reader.stream(self.stream)? else { return Ok(CopyOutcome::Deleted) };
             match self.attempt(&record) {
-                Ok(entry) => return self.delete_unlisted(&entry).map(|()| Some(entry)),
+                Ok(entry) => return Ok(CopyOutcome::Copied(entry)),
                 // A deletion removes the stream's files in any order, so any error may result.
                 Err(_) if self.reader.stream(self.stream)?.is_none_or(|(now, _)| now.id != record.id) => continue,
                 Err(AttemptFailure::Failed(error)) => return Err(error),
+                Err(AttemptFailure::Damaged(reason)) => return Ok(CopyOutcome::Failed(reason)),
                 Err(AttemptFailure::Inconsistent(now)) if now == reason => identical += 1,
                 Err(AttemptFailure::Inconsistent(now)) => (reason, identical) = (now, 1),
             }
@@ -116,45 +158,53 @@ impl<'a> StreamCopy<'a> {
             }
             std::thread::sleep(RETRY_DELAY);
         }
-        Err(BackupError::StreamInconsistent { stream: self.stream.to_owned(), reason })
+        Ok(CopyOutcome::Failed(reason))
     }
 
     fn attempt(&mut self, record: &JournalStreamMetadata) -> Result<ManifestStream, AttemptFailure> {
         let metadata = self.read_metadata(record)?;
+        let logs = logs(&metadata);
         let mut sources = Vec::new();
-        for (log, end) in logs(&metadata) {
-            let mut files = self.list_files(&metadata, &log, end)?;
+        for (log, end) in &logs {
+            let mut files = self.list_files(&metadata, log, *end)?;
             files.retain(|file| file.end > log.start_offset);
-            sources.push((layout(self.stream, &log)?, files));
+            sources.push(files);
         }
-        let sealed_end = sources.last().and_then(|(_, files)| files.last()).map_or(i64::MIN, |file| file.end);
-        let (reader, mut written) = (self.reader, Vec::new());
-        let (mut state, unsealed) = reader.in_snapshot(|| self.copy_journal(&metadata, sealed_end, &mut written))?;
+        let sealed_end = sources.last().and_then(|files| files.last()).map_or(i64::MIN, |file| file.end);
+        let reader = self.reader;
+        let JournalCopy { mut state, holes, unsealed, other_files: mut files } =
+            reader.in_snapshot(|| self.copy_journal(&metadata, sealed_end))?;
         failpoint("backup: journal read");
         // Copy all other files before reporting a missing one, so that the next attempt is short.
         let mut missing = None;
-        for (layout, files) in &sources {
-            let mut names = Vec::new();
-            for file in files {
-                match self.copy_file(file, layout)? {
-                    Some(copy) => {
-                        names.push(copy.0.name.clone());
-                        written.push(copy);
-                    }
-                    None => missing = missing.or(Some(&file.uri)),
+        let mut copies = Vec::new();
+        for ((log, _), sources) in logs.iter().zip(&sources) {
+            let layout = layout(self.stream, log)?;
+            let mut log_copies = Vec::new();
+            for source in sources {
+                match self.copy_file(source, log, &layout, &holes) {
+                    Err(AttemptFailure::Inconsistent(reason)) => missing = missing.or(Some(reason)),
+                    copy => log_copies.extend(copy?),
                 }
             }
-            state.files.push(names);
+            copies.push(log_copies);
         }
-        if let Some(uri) = missing {
-            return Err(AttemptFailure::Inconsistent(format!("file {uri} is missing")));
+        if let Some(reason) = missing {
+            return Err(AttemptFailure::Inconsistent(reason));
         }
-        if let Some(live) = state.files.last_mut() {
+        if let Some(live) = copies.last_mut() {
             live.extend(unsealed);
         }
-        written.push(self.write_file(STATE_FILE, &to_json(&state))?);
-        let (files, rows): (Vec<_>, Vec<_>) = written.into_iter().unzip();
-        Ok(ManifestStream { name: record.name.clone(), rows: rows.iter().sum(), end_offset: state.end_offset, files })
+        let mut rows = 0;
+        for ((log, end), copies) in logs.iter().zip(copies) {
+            let (entries, contents): (Vec<_>, Vec<_>) = copies.into_iter().map(|it| (it.entry, it.contents)).unzip();
+            check_coverage(&contents, log, *end, state.end_offset, &holes).map_err(AttemptFailure::Inconsistent)?;
+            rows += contents.iter().map(|file| file.rows).sum::<u64>();
+            state.files.push(entries.iter().map(|entry| entry.name.clone()).collect());
+            files.extend(entries);
+        }
+        files.push(self.write_file(STATE_FILE, &to_json(&state))?);
+        Ok(ManifestStream { name: record.name.clone(), rows, end_offset: state.end_offset, files })
     }
 
     /// Reads the stream's metadata. A stream that was never served gets the metadata that it would start with.
@@ -202,13 +252,7 @@ impl<'a> StreamCopy<'a> {
     }
 
     /// Copies the stream's part of the journal, including its rows from `sealed_end` on. Call this in a snapshot.
-    /// Returns the state without its file lists, and the names of the files with those rows.
-    fn copy_journal(
-        &mut self,
-        metadata: &StreamMetadata,
-        sealed_end: i64,
-        written: &mut Vec<WrittenFile>,
-    ) -> Result<(BackupStreamState, Vec<String>), AttemptFailure> {
+    fn copy_journal(&mut self, metadata: &StreamMetadata, sealed_end: i64) -> Result<JournalCopy, AttemptFailure> {
         let changed = || AttemptFailure::Inconsistent("its metadata, its files and the journal disagree".to_owned());
         let (record, last_ts_us) = self.reader.stream(self.stream)?.ok_or_else(changed)?;
         // Retention must not have removed a file before it was listed, nor a lifecycle operation have committed.
@@ -218,19 +262,19 @@ impl<'a> StreamCopy<'a> {
         }
         let from = sealed_end.max(metadata.live_log.start_offset);
         let unsealed = self.copy_rows(&record, &metadata.live_log, from)?;
-        let names = unsealed.iter().map(|(file, _)| file.name.clone()).collect();
-        written.extend(unsealed);
+        let mut other_files = Vec::new();
         let (holes, erasures) = self.reader.holes(record.id)?;
+        let hole_ranges = holes.iter().map(|hole| hole.first..hole.end).collect();
         if !holes.is_empty() {
             let holes = OffsetHolesFile { stream_id: record.stream_id.clone(), holes, erasures };
-            written.push(self.write_file(HOLES_FILE, holes.to_json().as_bytes())?);
+            other_files.push(self.write_file(HOLES_FILE, holes.to_json().as_bytes())?);
         }
         let mut next = i64::MIN;
         loop {
             let receipts = self.reader.receipts(record.id, next..i64::MAX, RECEIPTS_PER_FILE, now_us())?;
             let Some(last) = receipts.last() else { break };
             next = last.first_offset + 1;
-            written.push(self.write_file(&format!("{RECEIPTS_PREFIX}{next}.json"), &to_json(&receipts))?);
+            other_files.push(self.write_file(&format!("{RECEIPTS_PREFIX}{next}.json"), &to_json(&receipts))?);
         }
         // A retirement deletes the marks after its commit point.
         let marks = if metadata.retirement.is_some() { Vec::new() } else { self.reader.marks(record.id, &[])? };
@@ -242,7 +286,7 @@ impl<'a> StreamCopy<'a> {
             publishers: PublisherState { validator: self.reader.validator(record.id)?, marks, receipts: Vec::new() },
             files: Vec::new(),
         };
-        Ok((state, names))
+        Ok(JournalCopy { state, holes: hole_ranges, unsealed, other_files })
     }
 
     /// Writes the journal's rows from offset `from` on to Parquet files. Every later offset must be a row or a hole.
@@ -251,10 +295,9 @@ impl<'a> StreamCopy<'a> {
         record: &JournalStreamMetadata,
         log: &LiveLogMetadata,
         from: i64,
-    ) -> Result<Vec<WrittenFile>, AttemptFailure> {
+    ) -> Result<Vec<RowFile>, AttemptFailure> {
         let (reader, layout) = (self.reader, layout(self.stream, log)?);
-        let options =
-            ParquetWriteOptions::new(&record.sort_by).with_max_row_group_bytes(self.lake.max_row_group_bytes());
+        let options = self.write_options(&record.sort_by);
         let (mut next, mut files) = (from, Vec::new());
         loop {
             let mut first = record.end_offset;
@@ -280,51 +323,99 @@ impl<'a> StreamCopy<'a> {
             })?;
             pushed?;
             let staged = writer.finish()?;
-            let name = self.next_name(first, staged.file().end);
+            let name = FileNameFormat::StartAndEnd.new_name(first, staged.file().end);
             let file = staged.persist(&name)?;
             check_rows(first, file.end, file.rows)?;
-            files.push((self.checksum(&name)?, file.rows));
             next = file.end;
+            files.push(RowFile { entry: self.checksum(&name)?, contents: file });
         }
     }
 
-    /// Copies a Parquet file unless an earlier attempt did. Returns `None` if the file no longer exists.
-    fn copy_file(&mut self, file: &SourceFile, layout: &TableLayout) -> Result<Option<WrittenFile>, BackupError> {
-        if let Some(copy) = self.copies.get(&file.uri) {
-            return Ok(Some(copy.clone()));
-        }
-        let name = self.next_name(file.start, file.end);
-        let (path, store) = (self.directory.join(&name), self.lake.store());
-        for uri in file.path.as_deref().map(local_uri).iter().chain([&file.uri]) {
+    /// Copies a Parquet file of `log` without the rows in `holes` and those below the log's start, reusing the copy of an
+    /// earlier attempt. Returns `None` if no row is left.
+    fn copy_file(
+        &mut self,
+        source: &SourceFile,
+        log: &LiveLogMetadata,
+        layout: &TableLayout,
+        holes: &[Range<i64>],
+    ) -> Result<Option<RowFile>, AttemptFailure> {
+        let copy = match self.copies.remove(&source.uri) {
+            Some(earlier) => earlier,
+            None => Some(self.download(source, layout)?),
+        };
+        let copy = match copy {
+            Some(copy) => self.without_removed_rows(copy, log, layout, holes)?,
+            None => None,
+        };
+        self.copies.insert(source.uri.clone(), copy.clone());
+        Ok(copy)
+    }
+
+    /// Copies a Parquet file from the first of its locations in which it is intact.
+    fn download(&mut self, source: &SourceFile, layout: &TableLayout) -> Result<RowFile, AttemptFailure> {
+        let store = self.lake.store();
+        let mut failure = AttemptFailure::Inconsistent(format!("file {} is missing", source.uri));
+        for uri in source.path.as_deref().map(local_uri).iter().chain([&source.uri]) {
+            // Each copy needs a new name, because the reader remembers by path which row groups it has verified.
+            let name = FileNameFormat::StartAndEnd.new_name(source.start, source.end);
+            let path = self.directory.join(&name);
             let size_bytes = match self.lake.block_on(store.download(uri, &path)) {
                 Err(StoreError::NotFound { .. }) => continue,
                 // The file was deleted during the download.
                 Err(_) if matches!(self.lake.block_on(store.size(uri)), Ok(None)) => continue,
                 copied => copied?,
             };
-            let found = read_data_file(ParquetSource::from_path(&path)?, layout, uri).ok();
-            let Some(found) =
-                found.filter(|it| (it.start, it.end, size_bytes) == (file.start, file.end, file.size_bytes))
-            else {
-                let reason = format!("file {uri} is corrupt");
-                return Err(BackupError::StreamInconsistent { stream: self.stream.to_owned(), reason });
+            let reason = match decode_file(&path, layout) {
+                Ok(found) if (found.start, found.end, size_bytes) == (source.start, source.end, source.size_bytes) => {
+                    return Ok(RowFile { entry: self.checksum(&name)?, contents: found });
+                }
+                Ok(_) => "its size or its offsets have changed".to_owned(),
+                Err(reason) => reason,
             };
-            let copy = (self.checksum(&name)?, found.rows);
-            self.copies.insert(file.uri.clone(), copy.clone());
+            failure = AttemptFailure::Damaged(format!("file {uri} is corrupt: {reason}"));
+        }
+        Err(failure)
+    }
+
+    /// Replaces `copy` if it has rows in `holes` or below the start of `log`. The new file has statistics of its own.
+    fn without_removed_rows(
+        &mut self,
+        copy: RowFile,
+        log: &LiveLogMetadata,
+        layout: &TableLayout,
+        holes: &[Range<i64>],
+    ) -> Result<Option<RowFile>, BackupError> {
+        let has_removed = |(start, end): (i64, i64)| {
+            let next_hole = holes.get(holes.partition_point(|hole| hole.end <= start));
+            start < log.start_offset || next_hole.is_some_and(|hole| hole.start < end)
+        };
+        if !has_removed((copy.contents.start, copy.contents.end)) {
             return Ok(Some(copy));
         }
-        Ok(None)
+        let path = self.directory.join(&copy.entry.name);
+        let source = ParquetSource::from_path(&path)?;
+        // A purged file spans the holes, but has no rows in them.
+        if !read_offset_ranges(source.clone(), layout, false)?.into_iter().any(has_removed) {
+            return Ok(Some(copy));
+        }
+        let options = self.write_options(log.sort_by.as_deref().unwrap_or_default());
+        let mut is_removed = |offset| Ok::<_, Infallible>(has_removed((offset, offset + 1)));
+        let rewritten = rewrite_without_rows(&source, layout, &self.directory, &options, &mut is_removed)?;
+        files::delete(&path)?;
+        let Some(staged) = rewritten.file else { return Ok(None) };
+        let name = FileNameFormat::StartAndEnd.new_name(staged.file().start, staged.file().end);
+        let contents = staged.persist(&name)?;
+        Ok(Some(RowFile { entry: self.checksum(&name)?, contents }))
     }
 
-    /// Returns an unused file name in the format of a sealed file.
-    fn next_name(&mut self, start: i64, end: i64) -> String {
-        self.sequence += 1;
-        format!("{start}-{end}-{:08x}.parquet", self.sequence)
+    fn write_options(&self, sort_by: &[String]) -> ParquetWriteOptions {
+        ParquetWriteOptions::new(sort_by).with_max_row_group_bytes(self.lake.max_row_group_bytes())
     }
 
-    fn write_file(&mut self, name: &str, bytes: &[u8]) -> Result<WrittenFile, BackupError> {
+    fn write_file(&mut self, name: &str, bytes: &[u8]) -> Result<ManifestFile, BackupError> {
         files::write(&self.directory.join(name), bytes)?;
-        Ok((self.checksum(name)?, 0))
+        self.checksum(name)
     }
 
     fn checksum(&mut self, name: &str) -> Result<ManifestFile, BackupError> {

@@ -130,7 +130,10 @@ pub(super) fn kind_of(error: &ServiceError) -> AdminErrorKind {
         | ServiceError::Backup(BackupError::StreamNotInBackup { .. }) => AdminErrorKind::NotFound,
         ServiceError::Rejected(_)
         | ServiceError::Backup(
-            BackupError::DirectoryUnusable { .. } | BackupError::StreamExists { .. } | BackupError::InsideBackup { .. },
+            BackupError::DeclarationRefused { .. }
+            | BackupError::DirectoryUnusable { .. }
+            | BackupError::StreamExists { .. }
+            | BackupError::InsideBackup { .. },
         )
         | ServiceError::Journal(JournalError::InvalidName(_) | JournalError::DeclarationMismatch { .. })
         | ServiceError::Lake(MetadataError::InvalidPrefix { .. } | MetadataError::PathOccupied { .. })

@@ -31,7 +31,8 @@ fn backup_retries_when_listed_files_are_replaced() {
         }
         ControlFlow::Continue(())
     };
-    let written = write_backup(&env.lake, &writer.handle(), &backup, Vec::new(), &mut replace_files).expect("written");
+    let written =
+        write_backup(&env.lake, &writer.handle(), &backup, Vec::new(), &[], &mut replace_files).expect("written");
     writer.stop(std::time::Duration::from_secs(60)).expect("stops");
     assert_eq!((written.streams[0].rows, written.streams[0].end_offset), (448, 452));
     assert_eq!(verify_backup(&backup, &mut |_| {}).expect("intact"), written);
@@ -53,7 +54,7 @@ fn cancelled_backup_is_incomplete() {
     let [root, backup] = ["root", "backup"].map(|name| home.path().join(name));
     append(&root, &[], 1..10);
     let env = fixture(&root, &[], None, false);
-    let cancelled = write_backup(&env.lake, &env.journal, &backup, Vec::new(), &mut |_| ControlFlow::Break(()));
+    let cancelled = write_backup(&env.lake, &env.journal, &backup, Vec::new(), &[], &mut |_| ControlFlow::Break(()));
     assert!(matches!(cancelled, Err(BackupError::Cancelled)), "{cancelled:?}");
     assert!(matches!(verify_backup(&backup, &mut |_| {}), Err(BackupError::Incomplete { .. })));
 }
