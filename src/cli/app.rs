@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::commands::{
-    accept_loss, backup, cluster, connections, create, delete, demo, doctor, erase, flush, ingest, keys, maintain,
+    accept_loss, alter, backup, cluster, connections, create, delete, demo, doctor, erase, flush, ingest, keys, maintain,
     migrate, publish, publishers, query, relay, restore, retain, retire, schema, serve, show, streams, subscribe,
     upgrade,
 };
@@ -51,6 +51,7 @@ enum CliCommand {
     Show(show::ShowStreamCommandArgs),
     Ingest(ingest::IngestCommandArgs),
     Migrate(migrate::MigrateSchemaCommandArgs),
+    Alter(alter::AlterStreamCommandArgs),
     Retain(retain::RetentionCommandArgs),
     Erase(erase::EraseCommandArgs),
     Flush(flush::FlushCommandArgs),
@@ -117,6 +118,7 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Migrate(args)) => migrate::run(args),
         Some(CliCommand::Retire(args)) => retire::retire(args),
         Some(CliCommand::Revive(args)) => retire::revive(args),
+        Some(CliCommand::Alter(args)) => alter::run(args),
         Some(CliCommand::Retain(args)) => retain::run(args),
         Some(CliCommand::Erase(args)) => erase::run(args),
         Some(CliCommand::Backup(args)) => backup::run(args),

@@ -1,10 +1,12 @@
 //! The `migrate` command: changes a stream's schema or sort order.
 
+use std::io::{self, IsTerminal as _};
 use std::path::PathBuf;
 
-use streamcast_streams::{AdminRequest, LiveLogChange};
+use streamcast_streams::{MigrateArgs, MigratedStream, AdminRequest, LiveLogChange};
 
-use crate::cli::admin::{AdminArgs, print_warnings, read_schema};
+use crate::cli::print::pluralize;
+use crate::cli::admin::{AdminArgs, ConfirmArgs, print_warnings, read_schema};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
 
@@ -13,6 +15,9 @@ use crate::cli::help::examples;
 /// Closes the current log and starts a new one with its own table. Columns may be added, dropped, reordered or change
 /// nullability, but never change type. Offsets and publisher marks carry over. The stream's clients are closed with
 /// code 1001 and reconnect. Safe to rerun after a crash.
+///
+/// If the new schema rejects rows that were valid, the command says which, and asks. Without a terminal it then goes
+/// ahead only if no publisher is connected, or with --yes.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["migrate trades --schema trades-v2.json"]))]
 pub(crate) struct MigrateSchemaCommandArgs {
@@ -24,21 +29,30 @@ pub(crate) struct MigrateSchemaCommandArgs {
     /// Comma-separated sort columns of the new table; empty for none [default: unchanged]
     #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
     sort_by: Option<Vec<String>>,
+    /// Comma-separated columns that a recent migration added and the schema omits on purpose [default: none]
+    #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
+    drop: Vec<String>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
     #[command(flatten)]
     admin: AdminArgs,
 }
 
 /// Runs `migrate` and prints the new log, its first offset and its table.
-pub(crate) fn run(MigrateSchemaCommandArgs { name, schema, sort_by, admin }: MigrateSchemaCommandArgs) -> CliResult {
+pub(crate) fn run(MigrateSchemaCommandArgs { name, schema, sort_by, drop, confirm, admin }: MigrateSchemaCommandArgs) -> CliResult {
     let sort_by = sort_by.map(|columns| columns.into_iter().filter(|column| !column.is_empty()).collect());
-    let migrated: LiveLogChange = admin.call(AdminRequest::Migrate(streamcast_streams::MigrateArgs {
-        stream: name,
-        schema: read_schema(&schema)?,
-        sort_by,
-        ..Default::default()
-    }))?;
-    print_warnings(&migrated.warnings);
-    admin.print(&migrated, describe)
+    let args = MigrateArgs { stream: name.clone(), schema: read_schema(&schema)?, sort_by, drop, dry_run: false };
+    if confirm.asks() {
+        let plan: MigratedStream = admin.call(AdminRequest::Migrate(MigrateArgs { dry_run: true, ..args.clone() }))?;
+        if !plan.rejects.is_empty() && (plan.publishers > 0 || io::stdin().is_terminal()) {
+            let connected = pluralize(plan.publishers, "connected publisher");
+            confirm.confirm(&format!("Migrate {name}, which has {connected}? It will reject {}.", plan.rejects.join(", and ")))?;
+        }
+    }
+    let migrated: MigratedStream = admin.call(AdminRequest::Migrate(args))?;
+    let rejections = migrated.rejects.iter().map(|rows| format!("{name} now rejects {rows}"));
+    print_warnings(&Vec::from_iter(rejections.chain(migrated.log.warnings.iter().cloned())));
+    admin.print(&migrated, |migrated| describe(&migrated.log))
 }
 
 /// Words the result of `migrate` or `revive`.

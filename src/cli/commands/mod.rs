@@ -2,6 +2,7 @@
 //! function.
 
 pub(super) mod accept_loss;
+pub(super) mod alter;
 pub(super) mod backup;
 pub(super) mod cluster;
 pub(super) mod connections;

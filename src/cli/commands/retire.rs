@@ -20,8 +20,7 @@ pub(crate) struct RetireStreamCommandArgs {
 
 /// Make a retired stream writable again
 ///
-/// The stream continues at its end offset with the same schema. Publisher marks are reset, so sequence numbers restart
-/// at 1.
+/// The stream continues at its end offset, with the same schema and publisher marks.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["revive trades"]))]
 pub(crate) struct ReviveStreamCommandArgs {

@@ -191,6 +191,7 @@ class MigrationForm {
     const reason = unavailableReason("Migrating", "control.migrate", info)
       || (info.state === "retired" && "A retired stream cannot be migrated.") || (info.orderedSchema === undefined && "The current schema is unavailable.");
     if (!this.edited) {
+      this.columnsSeen = Object.keys(info.schema?.properties ?? {});
       const schema = info.orderedSchema ? formatSchema(info.orderedSchema) : "", sort = (info.sort_by ?? []).join(", ");
       if (this.editor.value !== schema) this.editor.value = schema;
       if (this.sort.value !== sort) this.sort.value = sort;
@@ -256,11 +257,15 @@ class MigrationForm {
     return sortBy.join() === (this.info.sort_by ?? []).join() ? null : sortBy;
   }
 
-  submit() {
+  async submit() {
     const changes = this.validate(), { name } = this.info;
     if (!changes.length) return;
-    const request = withSchema({ stream: name, sort_by: this.changedSortBy() }, this.editor.value);
-    const text = [changes.join(" "), "New rows go to a new table. Connected clients are closed and reconnect."];
+    // Only columns that the editor began with were removed on purpose. The broker refuses to lose one that was added since.
+    const members = { stream: name, sort_by: this.changedSortBy(), drop: this.columnsSeen };
+    const request = withSchema(members, this.editor.value);
+    const { result: plan } = await runAdmin("migrate", withSchema({ ...members, dry_run: true }, this.editor.value));
+    const rejections = (plan?.rejects ?? []).map((rows) => `The stream will reject ${rows}.`);
+    const text = [changes.join(" "), ...rejections, "New rows go to a new table. Connected clients are closed and reconnect."];
     if (this.info.declared_in === "configuration") text.push("If the configuration file has this stream's schema, update it there too.");
     confirmDialog.open({ title: `Migrate ${displayName(name)}?`, text, button: "Migrate", run: async () => {
       const { result, error } = await runAdmin("migrate", request);
