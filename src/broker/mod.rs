@@ -1,10 +1,6 @@
 //! The broker: wires the journal, lake, shards and HTTP server together, and starts and stops them in order.
 
-mod certificate_watcher;
 mod commit_dispatch;
-mod admin;
-mod commit_dispatch;
-mod connections;
 mod credential_watcher;
 mod disk_guard;
 mod embed;

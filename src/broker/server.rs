@@ -46,8 +46,6 @@ pub(crate) use self::main_loop::{announce, serve};
 use self::recovery::RecoveredRoot;
 pub(crate) use self::reload::ConfigLoader;
 use self::setup::{ProcessSetup, ShardLauncher};
-use super::certificate_watcher::CertificateWatcher;
-use super::admin::{BrokerAdmin, client_url};
 use super::commit_dispatch::CommitToShardsDispatcher;
 use super::credential_watcher::CredentialWatcher;
 use super::disk_guard::DiskGuard;

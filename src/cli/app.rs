@@ -5,9 +5,9 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::commands::{
-    accept_loss, alter, backup, cluster, connections, create, delete, demo, doctor, erase, flush, ingest, keys, maintain,
-    migrate, publish, publishers, query, relay, restore, retain, retire, schema, serve, show, streams, subscribe,
-    upgrade,
+    accept_loss, alter, backup, cluster, connections, create, delete, demo, doctor, erase, flush, ingest, keys,
+    maintain, migrate, publish, publishers, query, relay, restore, retain, retire, schema, serve, show, streams,
+    subscribe, upgrade,
 };
 use super::exit::CliExitCode;
 use super::help::{examples_and_exit_codes, with_grouped_commands};

@@ -98,11 +98,9 @@ pub use maintenance::{
     StreamMaintenanceParams, TableMaintenanceService, UnflushedStream, external_table_prefix,
 };
 pub use metadata::{
-    ExpiredLogAwaitingDeletion, FinishedLogMetadata, LiveLogMetadata, MetadataBackend, MetadataError,
-    MetadataInitOptions, MetadataStore, MetadataVersion, PendingRetentionDeletion, RetiredStreamMetadata,
-    StreamMetadata, TABLE_SUBDIRS, check_directory_unused, check_new_stream_location, check_published_prefix,
-    default_table_prefix, ensure_metadata, file_uri_to_path, join_uri, metadata_uris, prepare_new_stream_location,
-    vacate_stream_directory,
+    MetadataBackend, MetadataError, MetadataInitOptions, MetadataStore, MetadataVersion, TABLE_SUBDIRS, TableLocations,
+    check_directory_unused, check_new_stream_location, check_published_prefix, default_table_prefix, ensure_metadata,
+    file_uri_to_path, metadata_uris, prepare_new_stream_location, vacate_stream_directory,
 };
 pub use ownership::{GroupMembership, root_identity};
 pub use snapshot::{LogReadSnapshot, ReadLease, StreamReadSnapshot, UnsealedRowReader};

@@ -3,8 +3,6 @@
 //! Clients give up after a refusal such as "no such stream". A node that was deposed without knowing it could give one
 //! from outdated state, so the refusal waits until the node has appended to the replication log.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use streamcast_journal::{AdminJob, WriterJob};
 use streamcast_proto::{OffsetQueryParam, PublisherProcessIdentity, RequestTarget, WebSocketCloseReason};
 use streamcast_shards::{ConnId, ShardCommand};

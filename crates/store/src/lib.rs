@@ -22,4 +22,4 @@ pub use listing::ObjectListing;
 pub use local::{is_missing_path, put_file_if_absent, strip_temp_suffix};
 pub use mounts::{check_mounted, is_same_directory};
 pub use s3::preconditions::S3ConditionalWriteSupport;
-pub use uri::local_uri;
+pub use uri::{join_uri, local_uri};

@@ -63,6 +63,12 @@ pub(super) fn from_key(bucket: &str, key: &str) -> String {
     format!("s3://{bucket}/{key}")
 }
 
+/// Appends one path segment to a URI prefix, with exactly one slash in between.
+#[must_use]
+pub fn join_uri(prefix: &str, name: &str) -> String {
+    format!("{}/{name}", prefix.trim_end_matches('/'))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,6 +9,7 @@
 //! | Write, read and compact Parquet files | [`JsonToParquetWriter`], [`ParquetRowReader`], [`merge_files`] |
 //! | Load CSV, NDJSON, Parquet and Arrow files | [`BulkLoadFileReader`], [`IngestWriter`], [`infer_schema`] |
 //! | Exchange Arrow IPC with clients | [`ArrowRowFormat`], [`ArrowRowEncoder`], [`PublishedArrowRows`] |
+//! | Parse and write the stream metadata | [`StreamMetadata`], [`OffsetHolesFile`] |
 //! | Commit files and expire snapshots | [`IcebergTable`] |
 //!
 //! The Parquet and bulk load APIs block. The table API is async and needs a Tokio runtime.
@@ -52,18 +53,18 @@ mod codec;
 mod data_file;
 mod iceberg_table;
 mod ingest;
+mod metadata;
 mod owner;
 mod panic_guard;
 
 pub use codec::{
     ArrowRowEncoder, ArrowRowFormat, ArrowStreamEncoder, FileNameFormat, JsonToParquetWriter, LogColumnStats,
     LogStatistics, MAX_ARROW_MESSAGE_BYTES, MAX_TABLE_NESTING, ParquetCodecError, ParquetRow, ParquetRowReader,
-    ParquetRowRemovalResult, ParquetSource, ParquetWriteOptions, RangeReader, SequentialReader, StagedParquetFile,
-    StatisticValue, TEMP_FILE_SUFFIX, TableLayout, first_offset_after, first_offset_in_message, log_statistics,
-    merge_files, read_arrow_bytes, read_data_file, read_manifest_parquet, read_offset_ranges, read_parquet_metadata,
-    rewrite_without_rows, write_manifest_parquet,
+    ParquetRowRemovalResult, ParquetSource, ParquetWriteOptions, RangeReader, RecordBatchBuilder, RowGroupLayout,
+    SequentialReader, StagedParquetFile, StatisticValue, TEMP_FILE_SUFFIX, TableLayout, first_offset_after,
+    first_offset_in_message, log_statistics, merge_files, read_arrow_bytes, read_data_file, read_manifest_parquet,
+    read_offset_ranges, read_parquet_metadata, rewrite_without_rows, write_manifest_parquet,
 };
-pub use codec::{RecordBatchBuilder, RowGroupLayout};
 pub use data_file::{ColumnStats, DataFile, UNKNOWN_TIMESTAMPS, first_missing_offsets, first_offset_outside};
 pub use iceberg_table::{
     CommitOptions, IcebergTable, LogRetirementMarker, OrphanScanOptions, OrphanScanResult, SnapshotExpiryOptions,
@@ -73,6 +74,11 @@ pub use iceberg_table::{
 pub use ingest::{
     BulkLoadFileReader, BulkLoadPrefetcher, BulkLoadRowBatch, IngestError, IngestFormat, IngestOptions, IngestTimeZone,
     IngestWarnings, IngestWriter, InputFile, InputFileError, PublishedArrowRows, infer_schema, infer_text_schema,
+};
+pub use metadata::holes::OffsetHolesFile;
+pub use metadata::model::{
+    ExpiredLogAwaitingDeletion, FinishedLogMetadata, LiveLogMetadata, PendingRetentionDeletion, RetiredStreamMetadata,
+    StreamMetadata, log_number, system_schema,
 };
 pub use owner::{GroupLeadership, OwnerFencingToken};
 pub use panic_guard::is_catching_decode_panics;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use streamcast_journal::{Journal, JournalAccess as _, JournalSettings, open_journal};
-use streamcast_lake::{GroupMembership, MetadataStore, root_identity};
+use streamcast_lake::{GroupMembership, MetadataStore, TableLocations as _, root_identity};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_replication::{
     ClaimOutcome, Follower, Group, Leader, LogBackend, LogPosition, LogSettings, RecordContent, ReplicationError,

@@ -3,7 +3,6 @@
 use streamcast_lake::DataLossReport;
 use streamcast_streams::{accept_loss, check_not_replicated};
 
-use crate::cli::admin::report_admin_error;
 use crate::cli::admin::{ConfirmArgs, report_admin_error};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;

@@ -5,7 +5,7 @@ use streamcast_streams::{AdminRequest, AlterArgs, AlteredStream};
 use crate::cli::admin::AdminArgs;
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
-use crate::cli::print::printable;
+use crate::logging::printable;
 
 /// Change a stream's key or validator
 ///

@@ -2,8 +2,8 @@
 
 use std::ops::RangeInclusive;
 
-use streamcast_streams::{AdminError, AdminErrorKind};
 use streamcast_client::{ApiError, ClientError, RowSelection};
+use streamcast_streams::{AdminError, AdminErrorKind};
 
 use crate::cli::admin::{AdminArgs, AdminTarget, BrokerConnection, ConfirmArgs, report_admin_error};
 use crate::cli::error::CliError;

@@ -3,12 +3,12 @@
 use std::io::{self, IsTerminal as _};
 use std::path::PathBuf;
 
-use streamcast_streams::{MigrateArgs, MigratedStream, AdminRequest, LiveLogChange};
+use streamcast_streams::{AdminRequest, LiveLogChange, MigrateArgs, MigratedStream};
 
-use crate::cli::print::pluralize;
 use crate::cli::admin::{AdminArgs, ConfirmArgs, print_warnings, read_schema};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
+use crate::cli::print::pluralize;
 
 /// Change a stream's schema or sort order
 ///
@@ -39,14 +39,19 @@ pub(crate) struct MigrateSchemaCommandArgs {
 }
 
 /// Runs `migrate` and prints the new log, its first offset and its table.
-pub(crate) fn run(MigrateSchemaCommandArgs { name, schema, sort_by, drop, confirm, admin }: MigrateSchemaCommandArgs) -> CliResult {
+pub(crate) fn run(
+    MigrateSchemaCommandArgs { name, schema, sort_by, drop, confirm, admin }: MigrateSchemaCommandArgs,
+) -> CliResult {
     let sort_by = sort_by.map(|columns| columns.into_iter().filter(|column| !column.is_empty()).collect());
     let args = MigrateArgs { stream: name.clone(), schema: read_schema(&schema)?, sort_by, drop, dry_run: false };
     if confirm.asks() {
         let plan: MigratedStream = admin.call(AdminRequest::Migrate(MigrateArgs { dry_run: true, ..args.clone() }))?;
         if !plan.rejects.is_empty() && (plan.publishers > 0 || io::stdin().is_terminal()) {
             let connected = pluralize(plan.publishers, "connected publisher");
-            confirm.confirm(&format!("Migrate {name}, which has {connected}? It will reject {}.", plan.rejects.join(", and ")))?;
+            confirm.confirm(&format!(
+                "Migrate {name}, which has {connected}? It will reject {}.",
+                plan.rejects.join(", and ")
+            ))?;
         }
     }
     let migrated: MigratedStream = admin.call(AdminRequest::Migrate(args))?;

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use streamcast_streams::{AdminRequest, RestoreBackupArgs, RestoreStreamArgs, RestoredStream};
 
 use super::backup;
-use crate::cli::admin::{AdminArgs, ConfirmArgs, print_warnings};
 use crate::cli::admin::{AdminArgs, AdminCallError, AdminTarget, ConfirmArgs, print_warnings};
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult};

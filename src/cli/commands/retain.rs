@@ -6,7 +6,6 @@ use streamcast_proto::{RetentionPolicy, RetentionUpdate};
 use streamcast_streams::{AdminRequest, RetainedStream, RetentionArgs, RetentionPreview, StreamList};
 use streamcast_sys::now_us;
 
-use crate::cli::admin::{AdminArgs, ConfirmArgs};
 use crate::cli::admin::{AdminArgs, AdminTarget, ConfirmArgs};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;

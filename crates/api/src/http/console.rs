@@ -8,7 +8,7 @@ mod sample;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use streamcast_proto::CONSOLE_STREAM;
+use streamcast_proto::CONSOLE_STREAM;
 use streamcast_sys::BrokerTelemetry;
 use tokio::runtime::Handle;
 use tokio::time::MissedTickBehavior;

@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use streamcast_journal::PublisherState;
 use streamcast_proto::JournalStreamMetadata;
-
-use crate::metadata::{FinishedLogMetadata, LiveLogMetadata, StreamMetadata};
+use streamcast_table::{FinishedLogMetadata, LiveLogMetadata, StreamMetadata};
 
 /// Directory with one subdirectory per stream.
 pub(super) const STREAMS_DIRECTORY: &str = "streams";

@@ -12,8 +12,12 @@ use streamcast_journal::{
     Command, IdempotencyReceiptRecord, JournalAccess, RegistryContents, RestoredStreamDescriptor,
 };
 use streamcast_proto::{EmptyOffsetRange, Schema};
+use streamcast_store::join_uri;
 use streamcast_sys::{failpoint, may_exist, now_us, remove_durable, sync_directory};
-use streamcast_table::{CommitOptions, DataFile, IcebergTable, ParquetSource, log_statistics, read_data_file};
+use streamcast_table::{
+    CommitOptions, DataFile, IcebergTable, LiveLogMetadata, OffsetHolesFile, ParquetSource, StreamMetadata,
+    log_statistics, read_data_file,
+};
 
 use super::error::BackupError;
 use super::format::{
@@ -26,8 +30,8 @@ use crate::lifecycle::finish_log::{layout, manifest_update, mark_table_retired, 
 use crate::lifecycle::recovery::restore::last_timestamp;
 use crate::lifecycle::recovery::warm_up::warm_local_tier;
 use crate::metadata::{
-    LiveLogMetadata, MetadataInitOptions, MetadataStore, OffsetHolesFile, StreamMetadata, check_published_prefix,
-    default_table_prefix, file_uri_to_path, join_uri, prepare_new_stream_location,
+    MetadataInitOptions, MetadataStore, check_published_prefix, default_table_prefix, file_uri_to_path,
+    prepare_new_stream_location,
 };
 use crate::ownership::RESTORE_OFFSET_GAP;
 use crate::{DataRoot, LifecycleError, MetadataError, TableMaintenanceService};

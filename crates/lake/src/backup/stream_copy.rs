@@ -19,8 +19,8 @@ use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
 use streamcast_store::{StoreError, local_uri};
 use streamcast_sys::{failpoint, now_us, remove_durable};
 use streamcast_table::{
-    DataFile, FileNameFormat, IcebergTable, JsonToParquetWriter, ParquetSource, ParquetWriteOptions, TableLayout,
-    read_offset_ranges, rewrite_without_rows,
+    DataFile, FileNameFormat, IcebergTable, JsonToParquetWriter, LiveLogMetadata, OffsetHolesFile, ParquetSource,
+    ParquetWriteOptions, StreamMetadata, TableLayout, read_offset_ranges, rewrite_without_rows,
 };
 
 use super::error::BackupError;
@@ -31,9 +31,7 @@ use super::manifest::{ManifestFile, ManifestStream, to_json};
 use super::verify::{check_coverage, decode_file};
 use crate::TableMaintenanceService;
 use crate::lifecycle::finish_log::layout;
-use crate::metadata::{
-    LiveLogMetadata, MetadataInitOptions, MetadataStore, OffsetHolesFile, StreamMetadata, files, initial_metadata,
-};
+use crate::metadata::{MetadataInitOptions, MetadataStore, files, initial_metadata};
 
 /// Maximum number of attempts per stream.
 const MAX_ATTEMPTS: u32 = 200;

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use streamcast_sys::throttle;
 use streamcast_table::{
-    DataFile, ParquetCodecError, ParquetRowReader, ParquetSource, TableLayout, first_missing_offsets, read_data_file,
+    DataFile, LiveLogMetadata, ParquetCodecError, ParquetRowReader, ParquetSource, TableLayout, first_missing_offsets,
+    read_data_file,
 };
 
 use super::error::BackupError;
@@ -13,7 +14,6 @@ use super::format::{BackupProgress, BackupSummary, STATE_FILE, logs, stream_dire
 use super::manifest::{BackupManifest, ManifestStream};
 use super::restore::read_state;
 use crate::lifecycle::finish_log::layout;
-use crate::metadata::LiveLogMetadata;
 
 /// Checks that the directory `backup` holds a complete backup: every file matches its checksum, every row can be
 /// decoded, and no offset lacks a file. Blocks.

@@ -10,12 +10,12 @@ use streamcast_store::ObjectStoreClient;
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
     BulkLoadFileReader, BulkLoadPrefetcher, BulkLoadRowBatch, FileNameFormat, IngestOptions, IngestWriter, InputFile,
-    ParquetCodecError, ParquetWriteOptions, TableLayout,
+    LiveLogMetadata, ParquetCodecError, ParquetWriteOptions, TableLayout,
 };
 
 use super::error::LifecycleError;
 use crate::catalog::{LogFileListView, NewParquetFileEntry, ParquetFileCatalog, ParquetFileOrigin};
-use crate::metadata::{LiveLogMetadata, data_directory};
+use crate::metadata::data_directory;
 
 /// Input files and options of a bulk load.
 #[derive(Debug, Clone)]

@@ -10,6 +10,7 @@ use streamcast_proto::JournalStreamMetadata;
 use streamcast_store::ObjectStoreClient;
 
 use super::error::LifecycleError;
+use crate::TableLocations as _;
 use crate::catalog::ParquetFileCatalog;
 use crate::metadata::{MetadataStore, MetadataVersion};
 

@@ -2,18 +2,19 @@
 
 use std::path::Path;
 
-use streamcast_store::{ObjectStoreClient, is_missing_path, local_uri};
+use streamcast_store::{ObjectStoreClient, is_missing_path, join_uri, local_uri};
 use streamcast_sys::{failpoint, may_exist, now_us};
-use streamcast_table::{IcebergTable, OwnerFencingToken, delete_stray_data_files, delete_table};
+use streamcast_table::{
+    IcebergTable, OwnerFencingToken, StreamMetadata, delete_stray_data_files, delete_table, log_number,
+};
 
 use super::error::LifecycleError;
 use super::finish_log::mark_table_retired;
-use crate::MetadataError;
 use crate::metadata::{
-    MetadataStore, PublisherFiles, StreamMetadata, file_uri_to_path, ignore_corrupt_metadata, is_inside,
-    is_inside_log_dir, join_uri, log_number,
+    MetadataStore, PublisherFiles, file_uri_to_path, ignore_corrupt_metadata, is_inside, is_inside_log_dir,
 };
 use crate::ownership::{OwnershipRecord, OwnershipState, OwnershipStore as _};
+use crate::{MetadataError, TableLocations as _};
 
 /// Identifies a deleted stream whose published data is still to be removed.
 #[derive(Debug, Clone, Copy)]

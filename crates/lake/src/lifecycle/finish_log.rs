@@ -6,14 +6,14 @@ use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
 use streamcast_store::{ObjectStoreClient, StoreError};
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
-    DataFile, IcebergTable, LogRetirementMarker, LogStatistics, OwnerFencingToken, TableLayout, TableSpec,
-    UNKNOWN_TIMESTAMPS, log_statistics, read_manifest_parquet, write_manifest_parquet,
+    DataFile, IcebergTable, LiveLogMetadata, LogRetirementMarker, LogStatistics, OwnerFencingToken, StreamMetadata,
+    TableLayout, TableSpec, UNKNOWN_TIMESTAMPS, log_statistics, read_manifest_parquet, write_manifest_parquet,
 };
 
 use super::context::{DataRootStorageHandles, StreamLifecycleDependencies};
 use super::error::LifecycleError;
 use super::timestamp;
-use crate::metadata::{LiveLogMetadata, MetadataStore, MetadataVersion, StatisticsManifestUpdate, StreamMetadata};
+use crate::metadata::{MetadataStore, MetadataVersion, StatisticsManifestUpdate};
 
 /// End offset and statistics of a log whose rows are all published.
 #[derive(Debug, Clone, PartialEq)]

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use streamcast_proto::{JournalStreamMetadata, Schema};
 use streamcast_sys::{StreamCounters, spawn_blocking};
+use streamcast_table::LiveLogMetadata;
 
 use super::context::StreamFlusher;
 use super::error::LifecycleError;
 use crate::maintenance::{MaintenanceSettings, StreamMaintenanceParams, TableMaintenanceService};
-use crate::metadata::LiveLogMetadata;
 
 /// [`StreamFlusher`] backed by a [`TableMaintenanceService`] with which the stream is registered.
 #[derive(Debug)]

@@ -4,12 +4,13 @@ use std::path::Path;
 
 use streamcast_proto::Schema;
 use streamcast_sys::{failpoint, now_us};
-use streamcast_table::{IcebergTable, TableLayout};
+use streamcast_table::{IcebergTable, StreamMetadata, TableLayout};
 
 use super::context::StreamLifecycleDependencies;
 use super::error::LifecycleError;
 use super::{finish_log, migration_plan, reconciliation};
-use crate::metadata::{MetadataCopyWriteOrder, MetadataStore, StreamMetadata};
+use crate::TableLocations as _;
+use crate::metadata::{MetadataCopyWriteOrder, MetadataStore};
 
 /// Result of a schema migration.
 #[derive(Debug, Clone, PartialEq, Eq)]

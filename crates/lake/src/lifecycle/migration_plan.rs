@@ -4,9 +4,10 @@ use std::collections::HashMap;
 
 use serde_json::Value;
 use streamcast_proto::{Schema, is_constraint_keyword, json, resolve_stream_key};
+use streamcast_table::{LiveLogMetadata, StreamMetadata, system_schema};
 
 use super::error::LifecycleError;
-use crate::metadata::{LiveLogMetadata, StreamMetadata, system_schema};
+use crate::MetadataError;
 
 /// Plan of a migration that starts a new log.
 #[derive(Debug, Clone, PartialEq)]
@@ -49,7 +50,7 @@ pub(crate) fn plan_migration(
         return Err(LifecycleError::InvalidSortColumn { stream, column: column.to_owned(), reason });
     }
     let live_log = LiveLogMetadata {
-        name: metadata.next_log_name()?,
+        name: metadata.next_log_name().ok_or_else(|| MetadataError::no_log_number(&metadata.stream))?,
         published: None,
         start_offset: start,
         start_ts: None,
@@ -123,7 +124,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::metadata::RetiredStreamMetadata;
+    use streamcast_table::RetiredStreamMetadata;
 
     fn schema(properties: Value) -> Schema {
         let required: Vec<&String> = properties

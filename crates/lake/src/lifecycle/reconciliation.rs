@@ -5,12 +5,12 @@ use std::path::Path;
 use streamcast_journal::{Command, Journal, JournalAccess, JournalRowReader};
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, check_durable_name};
 use streamcast_sys::now_us;
-use streamcast_table::UNKNOWN_TIMESTAMPS;
+use streamcast_table::{StreamMetadata, UNKNOWN_TIMESTAMPS};
 
 use super::error::LifecycleError;
 use crate::catalog::{LogFileListView, ParquetFileCatalog, ParquetFileOrigin};
 use crate::metadata::error::MetadataError;
-use crate::metadata::{MetadataStore, MetadataVersion, StreamMetadata, block_on_local, check_matches_journal};
+use crate::metadata::{MetadataStore, MetadataVersion, block_on_local, check_matches_journal};
 use crate::ownership::RESTORE_OFFSET_GAP;
 
 /// Updates the journal to match each stream's metadata. Call this after opening the data root and before declaring

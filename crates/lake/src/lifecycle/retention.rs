@@ -10,7 +10,10 @@ use std::time::Duration;
 
 use streamcast_proto::{RetentionPolicy, RetentionUpdate};
 use streamcast_sys::{failpoint, now_us, release_disk_reserve, remove_durable, should_log_blocker};
-use streamcast_table::{CommitOptions, IcebergTable, TableLayout, delete_table};
+use streamcast_table::{
+    CommitOptions, ExpiredLogAwaitingDeletion, FinishedLogMetadata, IcebergTable, PendingRetentionDeletion,
+    StreamMetadata, TableLayout, delete_table,
+};
 
 use super::conflict_retry::retry_on_conflict;
 use super::context::DataRootStorageHandles;
@@ -19,11 +22,10 @@ use super::error::LifecycleError;
 use super::finish_log::{manifest_rows, manifest_update, mark_table_retired, partly_expired_log, set_count};
 use super::retention_floor::{first_offset_newer_than, live_log_floor, size_floor};
 use super::timestamp::format_iso8601;
-use crate::MetadataError;
 use crate::metadata::{
-    ExpiredLogAwaitingDeletion, FinishedLogMetadata, MetadataCopyWriteOrder, MetadataStore, MetadataVersion,
-    PendingRetentionDeletion, StatisticsManifestUpdate, StreamMetadata, file_uri_to_path, is_inside,
+    MetadataCopyWriteOrder, MetadataStore, MetadataVersion, StatisticsManifestUpdate, file_uri_to_path, is_inside,
 };
+use crate::{MetadataError, TableLocations as _};
 
 /// Result of one retention pass.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,13 +1,14 @@
 //! Finds the retention floor: the first offset that the age limit or the size limit keeps.
 
 use streamcast_store::ObjectStoreClient;
-use streamcast_table::{DataFile, IcebergTable, TableLayout, first_offset_after};
+use streamcast_table::{
+    DataFile, FinishedLogMetadata, IcebergTable, LiveLogMetadata, StreamMetadata, TableLayout, first_offset_after,
+};
 
 use super::context::DataRootStorageHandles;
 use super::error::LifecycleError;
 use super::file_reader::read_data_file;
 use super::finish_log::layout;
-use crate::metadata::{FinishedLogMetadata, LiveLogMetadata, StreamMetadata};
 
 /// Returns the lowest offset in `files` (in offset order) whose timestamp is above `cutoff_us`. Normally reads at most
 /// one file; files without timestamp bounds are all read until a match is found.

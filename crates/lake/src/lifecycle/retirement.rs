@@ -1,16 +1,14 @@
 //! Retires and revives streams.
 
 use streamcast_sys::{failpoint, now_us};
-use streamcast_table::IcebergTable;
+use streamcast_table::{IcebergTable, LiveLogMetadata, RetiredStreamMetadata, StreamMetadata, system_schema};
 
 use super::context::{DataRootStorageHandles, StreamLifecycleDependencies};
 use super::delete::check_stream_directory_owner;
 use super::error::LifecycleError;
 use super::{finish_log, reconciliation};
-use crate::metadata::{
-    LiveLogMetadata, MetadataCopyWriteOrder, RetiredStreamMetadata, StatisticsManifestUpdate, StreamMetadata,
-    system_schema,
-};
+use crate::metadata::{MetadataCopyWriteOrder, StatisticsManifestUpdate};
+use crate::{MetadataError, TableLocations as _};
 
 /// Retires a stream, so that it accepts no more rows. Idempotent.
 ///
@@ -106,7 +104,7 @@ pub(crate) fn revived_metadata(
     };
     let mut next = metadata.clone();
     let old = metadata.live_log.clone();
-    let name = metadata.next_log_name()?;
+    let name = metadata.next_log_name().ok_or_else(|| MetadataError::no_log_number(&metadata.stream))?;
     let published = metadata.next_prefix(storage.root, &name)?;
     next.live_log = LiveLogMetadata {
         name,

@@ -1,15 +1,13 @@
 //! Keeps the statistics manifest of finished logs in sync when a purge removes rows.
 
 use streamcast_sys::failpoint;
-use streamcast_table::{IcebergTable, log_statistics, read_manifest_parquet};
+use streamcast_table::{IcebergTable, LiveLogMetadata, log_statistics, read_manifest_parquet};
 
 use super::conflict_retry::retry_on_conflict;
 use super::context::DataRootStorageHandles;
 use super::error::LifecycleError;
 use super::finish_log::{layout, manifest_rows, manifest_update};
-use crate::metadata::{
-    LiveLogMetadata, MetadataCopyWriteOrder, MetadataStore, MetadataVersion, StatisticsManifestUpdate,
-};
+use crate::metadata::{MetadataCopyWriteOrder, MetadataStore, MetadataVersion, StatisticsManifestUpdate};
 
 /// Sets a log's row count in the statistics manifest to unknown, before a purge reduces it.
 ///

@@ -9,7 +9,9 @@ use serde_json::{Value, json};
 use streamcast_journal::{Command, JournalAccess as _, JournalError, JournalSettings, open_journal};
 use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata, Schema};
 use streamcast_sys::now_us;
-use streamcast_table::{IcebergTable, IngestOptions, InputFile, UNKNOWN_TIMESTAMPS};
+use streamcast_table::{
+    IcebergTable, IngestOptions, InputFile, PendingRetentionDeletion, StreamMetadata, UNKNOWN_TIMESTAMPS,
+};
 
 use super::bulk_load::BulkLoadError;
 use super::reconciliation::reconcile_journal;
@@ -21,8 +23,8 @@ use crate::lifecycle::finish_log;
 use crate::lifecycle::recovery::restore;
 use crate::maintenance::{MaintenanceRuntimeSettings, MaintenanceSettings};
 use crate::metadata::{
-    MetadataCopyWriteOrder, MetadataInitOptions, MetadataStore, MetadataVersion, PendingRetentionDeletion,
-    StatisticsManifestUpdate, StreamMetadata, ensure_metadata,
+    MetadataCopyWriteOrder, MetadataInitOptions, MetadataStore, MetadataVersion, StatisticsManifestUpdate,
+    ensure_metadata,
 };
 use crate::ownership::RESTORE_OFFSET_GAP;
 

@@ -3,9 +3,10 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use streamcast_table::PendingRetentionDeletion;
+
 use super::context::SharedMaintenanceResources;
 use super::stream_state::StreamMaintenanceState;
-use crate::metadata::PendingRetentionDeletion;
 
 /// Longest wait at each step of deleting expired files, when their space is needed soon.
 const SHORT_GRACE: Duration = Duration::from_secs(60);

@@ -9,14 +9,14 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use serde_json::Value;
 use streamcast_proto::{ColumnHistory, DiagnosticDisplayExt as _, Schema, copy_binary_encodings, json};
 use streamcast_store::ObjectStoreClient;
-use streamcast_table::{DataFile, IcebergTable, ParquetCodecError, TableError, TableLayout};
+use streamcast_table::{DataFile, FinishedLogMetadata, IcebergTable, ParquetCodecError, TableError, TableLayout};
 use tokio::runtime::Handle;
 
 use super::context::SharedMaintenanceResources;
 use super::stream_state::StreamMaintenanceState;
 use crate::boxed::boxed;
 use crate::catalog::{ParquetFileEntry, ParquetFileOrigin};
-use crate::metadata::{FinishedLogMetadata, MetadataStore};
+use crate::metadata::MetadataStore;
 
 /// Cached list of a stream's replayable finished logs, oldest first.
 #[derive(Default)]

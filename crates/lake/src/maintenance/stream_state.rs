@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use streamcast_journal::RetentionFloor;
 use streamcast_proto::{JournalStreamMetadata, Schema, is_s3_uri, split_s3_uri};
+use streamcast_store::join_uri;
 use streamcast_sys::{StreamCounters, is_missing_or_empty};
 use streamcast_table::{
     IcebergTable, OwnerFencingToken, ParquetWriteOptions, TableLayout, TableSpec, UNKNOWN_TIMESTAMPS,
@@ -26,9 +27,9 @@ use super::failure_domain::FailureDomain;
 use super::pipeline::publisher_sync::PublisherSyncStatus;
 use super::replay_history::ReplayHistory;
 use super::settings::MaintenanceSettings;
-use crate::MetadataError;
 use crate::catalog::{LogFileListView, LogId, NewCatalogLogEntry, ParquetFileCatalog, ParquetFileOrigin};
-use crate::metadata::{MetadataStore, data_directory, file_uri_to_path, is_inside, join_uri};
+use crate::metadata::{MetadataStore, data_directory, file_uri_to_path, is_inside};
+use crate::{MetadataError, TableLocations as _};
 
 /// A compacted file is at most about the retention size limit divided by this number.
 const FILES_PER_SIZE_LIMIT: u64 = 8;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use streamcast_store::StoreError;
 use streamcast_sys::enospc_hint;
+use streamcast_table::StreamMetadata;
 
 /// Failure to read, validate or commit stream metadata.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
@@ -307,6 +308,16 @@ pub enum MetadataError {
 }
 
 impl MetadataError {
+    /// The error for a data root in which the live log of `metadata` has ended without its knowledge.
+    pub(crate) fn log_ended(metadata: &StreamMetadata) -> Self {
+        let evidence = format!("log {:?} was already migrated, retired or deleted", metadata.live_log.name);
+        Self::Stale { stream: metadata.stream.clone(), evidence }
+    }
+
+    pub(crate) fn no_log_number(stream: &str) -> Self {
+        Self::LogNumberOverflow { stream: stream.to_owned() }
+    }
+
     /// Whether the disk is full or a disk quota is exceeded.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {

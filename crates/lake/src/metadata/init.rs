@@ -12,20 +12,20 @@ use streamcast_journal::was_copied_before_upgrade;
 use streamcast_proto::{
     DiagnosticDisplayExt as _, JournalStreamMetadata, RetentionPolicy, RetentionUpdate, is_s3_uri, json,
 };
-use streamcast_store::{StoreError, local_uri};
+use streamcast_store::{StoreError, join_uri, local_uri};
 use streamcast_sys::{block_on, create_dir_durable, is_empty_directory, is_missing_or_empty};
-use streamcast_table::OwnerFencingToken;
+use streamcast_table::{LiveLogMetadata, OwnerFencingToken, StreamMetadata, system_schema};
 
 use super::backend::MetadataBackend;
 use super::error::MetadataError;
 use super::files::block_on_local;
-use super::model::{LiveLogMetadata, StreamMetadata, system_schema};
 use super::relocation::{
     TABLE_VERSION_HINT, check_sibling_directories, external_prefix, has_table, is_inside_foreign_log_dir, relocate,
 };
 use super::store::{MetadataCopyWriteOrder, MetadataStore, MetadataVersion, StatisticsManifestUpdate};
 use super::stream_directory::{find_conflicting_file, find_nonempty_file};
 use super::uri::file_uri_to_path;
+use crate::TableLocations as _;
 use crate::boxed::boxed;
 use crate::ownership::store::owner_copy_dir;
 use crate::ownership::{OwnershipStore as _, root_identity, this_root};
@@ -463,11 +463,6 @@ fn create_table_directory(path: &Path) -> Result<(), MetadataError> {
         path: path.to_owned(),
         source,
     })
-}
-
-/// Appends one path segment to a URI prefix, with exactly one slash in between.
-pub fn join_uri(prefix: &str, name: &str) -> String {
-    format!("{}/{name}", prefix.trim_end_matches('/'))
 }
 
 /// Checks that Iceberg readers can open `prefix` verbatim.

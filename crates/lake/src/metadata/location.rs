@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use streamcast_sys::failpoint;
-use streamcast_table::OwnerFencingToken;
+use streamcast_table::{OwnerFencingToken, StreamMetadata};
 
 use super::backend::MetadataBackend;
 use super::error::MetadataError;
 use super::files::{self, MetadataPaths};
-use super::model::StreamMetadata;
+use super::format_version::FormatVersionField;
 use super::store::MetadataVersion;
 
 /// Number of metadata versions kept in each location.
@@ -44,7 +44,7 @@ pub(super) fn check_may_replace(
     let Some(MetadataVersion { metadata: existing, .. }) = existing else { return Ok(()) };
     check_owner(existing, ours)?;
     if existing.stream_id != ours.stream_id || ours.live_log_ended_in(existing) {
-        return Err(ours.log_ended());
+        return Err(MetadataError::log_ended(&ours));
     }
     Ok(())
 }
@@ -103,7 +103,7 @@ impl MetadataLocation<'_> {
             let corrupt = |reason| MetadataError::Corrupt { path: PathBuf::from(source), reason };
             let text = String::from_utf8(bytes).map_err(|_| corrupt("invalid UTF-8".to_owned()))?;
             let metadata = StreamMetadata::parse(&text).map_err(|reason| {
-                StreamMetadata::FORMAT_FIELD
+                FormatVersionField { key: "streamcast_metadata", latest: StreamMetadata::LATEST_FORMAT }
                     .newer_format_error(source, text.as_bytes())
                     .unwrap_or_else(|| corrupt(reason))
             })?;

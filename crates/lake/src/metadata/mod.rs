@@ -13,7 +13,6 @@ pub(crate) mod format_version;
 pub(crate) mod holes_file;
 pub(crate) mod init;
 pub(crate) mod location;
-pub(crate) mod model;
 pub(crate) mod publisher_files;
 pub(crate) mod relocation;
 pub(crate) mod remove;
@@ -25,18 +24,13 @@ pub(crate) mod uri;
 pub use backend::MetadataBackend;
 pub use error::MetadataError;
 pub(crate) use files::block_on_local;
-pub(crate) use holes_file::OffsetHolesFile;
 pub use init::{
     MetadataInitOptions, TABLE_SUBDIRS, check_directory_unused, check_new_stream_location, check_published_prefix,
-    default_table_prefix, ensure_metadata, join_uri, prepare_new_stream_location,
+    default_table_prefix, ensure_metadata, prepare_new_stream_location,
 };
 pub(crate) use init::{check_matches_journal, initial_metadata};
-pub use model::{
-    ExpiredLogAwaitingDeletion, FinishedLogMetadata, LiveLogMetadata, PendingRetentionDeletion, RetiredStreamMetadata,
-    StreamMetadata,
-};
-pub(crate) use model::{log_number, system_schema};
 pub(crate) use publisher_files::PublisherFiles;
+pub use relocation::TableLocations;
 pub(crate) use relocation::{data_root_has_stream, has_table, is_inside, is_inside_log_dir};
 pub(crate) use staleness::{MetadataStaleness, ignore_corrupt_metadata};
 pub(crate) use store::{MetadataCopyWriteOrder, StatisticsManifestUpdate};

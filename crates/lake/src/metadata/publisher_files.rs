@@ -11,9 +11,9 @@ use streamcast_journal::{IdempotencyReceiptRecord, PublisherState};
 use streamcast_proto::{EmptyOffsetRange, json};
 use streamcast_store::{ObjectStoreClient, PutOutcome, local_uri};
 use streamcast_sys::{failpoint, now_us};
+use streamcast_table::StreamMetadata;
 
 use super::error::MetadataError;
-use super::model::StreamMetadata;
 use super::relocation::data_root_of;
 
 /// Format version of the state file.

@@ -8,10 +8,10 @@ use streamcast_journal::JOURNAL_FILE;
 use streamcast_proto::{JournalStreamMetadata, TRASH_DIRECTORY};
 use streamcast_store::{ObjectStoreClient, check_mounted, is_same_directory, local_uri};
 use streamcast_sys::may_exist;
+use streamcast_table::{StreamMetadata, log_number};
 
 use crate::metadata::error::MetadataError;
 use crate::metadata::init::{default_table_prefix, validated_default_prefix};
-use crate::metadata::model::{StreamMetadata, log_number};
 use crate::metadata::store::{MetadataStore, MetadataVersion};
 use crate::metadata::uri::file_uri_to_path;
 use crate::ownership::root_identity;
@@ -39,67 +39,40 @@ impl MetadataStore {
     }
 }
 
-impl StreamMetadata {
+/// Where the tables and the ownership record of a stream are, in relation to a data root.
+pub trait TableLocations {
     /// Whether the metadata names `root` as the stream's writer. The writer may have taken over tables inside another
     /// data root.
-    fn is_written_by(&self, root: &Path) -> bool {
-        self.writer_root().is_some_and(|writer| is_same_directory(writer, root))
-    }
+    fn is_written_by(&self, root: &Path) -> bool;
 
     /// Returns the path of the data root that writes the stream.
-    pub(crate) fn writer_root(&self) -> Option<&Path> {
-        self.owner.as_ref().filter(|owner| !owner.data_root.is_empty()).map(|owner| Path::new(&owner.data_root))
-    }
+    fn writer_root(&self) -> Option<&Path>;
 
     /// Returns the URI of the directory that holds the stream's ownership record: `<prefix>/<stream>`, or the stream's
     /// directory in the data root that contains its tables.
-    pub(crate) fn ownership_prefix(&self) -> String {
-        let published = self.live_log.published.as_deref().unwrap_or_default();
-        let in_root = data_root_of(published, &self.stream).map(|root| local_uri(&root.join(&self.stream)));
-        in_root.unwrap_or_else(|| published.to_owned())
-    }
+    fn ownership_prefix(&self) -> String;
 
     /// Whether the ownership record is outside the stream's directory in the data root `root`.
-    pub(crate) fn has_external_record(&self, root: &Path) -> bool {
-        !is_inside(&self.ownership_prefix(), root, &self.stream)
-    }
+    fn has_external_record(&self, root: &Path) -> bool;
 
     /// Whether the stream keeps a metadata copy next to its tables, which is the case if they are in a bucket or in a
     /// configured directory outside its directory in the data root `root`.
     #[must_use]
-    pub fn has_copy(&self, root: &Path) -> bool {
-        self.bucket_prefix().is_some() || self.external_directory().is_some() && self.has_external_record(root)
-    }
+    fn has_copy(&self, root: &Path) -> bool;
 
     /// Makes `store` report an unmounted volume, instead of a missing Iceberg table, when the directory that contains
     /// the stream's local tables is absent.
     ///
     /// For tables inside a data root, that directory is the recorded root path, which is a symlink after a move.
-    pub(crate) fn require_directory(&self, store: &ObjectStoreClient) {
-        let root = || data_root_of(self.live_log.published.as_deref()?, &self.stream);
-        if let Some(stream_dir) = root().and_then(|root| self.former_stream_dir(&root)) {
-            store.require_nonempty_directory(stream_dir);
-        } else if let Some(directory) = self.external_directory().or_else(root) {
-            store.require_directory(directory);
-        }
-    }
+    fn require_directory(&self, store: &ObjectStoreClient);
 
     /// Returns the stream's directory in `root`, if `root` is the data root that the stream was restored from and the
     /// stream was not deleted there. The caller treats a missing or empty directory as an unmounted volume.
-    fn former_stream_dir(&self, root: &Path) -> Option<PathBuf> {
-        let stream_dir = root.join(&self.stream);
-        // A missing stream directory means that the stream was deleted only if the data root's trash directory exists;
-        // otherwise the volume may be unmounted. A journal file would prove nothing, because any startup creates one.
-        let is_deleted = || stream_dir.symlink_metadata().is_err() && root.join(TRASH_DIRECTORY).is_dir();
-        (self.writer_root().is_some() && !self.is_written_by(root) && !is_deleted()).then_some(stream_dir)
-    }
+    fn former_stream_dir(&self, root: &Path) -> Option<PathBuf>;
 
     /// Returns the configured local table directory, or `None` for a bucket or the default location in a data root. It
     /// is created only with the first metadata version, so its absence means an unmounted volume.
-    pub(crate) fn external_directory(&self) -> Option<PathBuf> {
-        let published = self.live_log.published.as_deref()?;
-        file_uri_to_path(published).filter(|_| data_root_of(published, &self.stream).is_none())
-    }
+    fn external_directory(&self) -> Option<PathBuf>;
 
     /// Returns the URI prefix for the Iceberg table of the stream's next log, named `log`.
     ///
@@ -108,7 +81,78 @@ impl StreamMetadata {
     ///
     /// # Errors
     /// Fails if the data root path is not valid in a URI.
-    pub(crate) fn next_prefix(&self, root: &Path, log: &str) -> Result<String, MetadataError> {
+    fn next_prefix(&self, root: &Path, log: &str) -> Result<String, MetadataError>;
+
+    /// Finds the URI prefix of an existing Iceberg table for `log`, given the previous log's prefix `before`.
+    ///
+    /// Tries both prefixes that [`StreamMetadata::next_prefix`] can choose: first `before` itself, which a restoring
+    /// data root uses, then the log's default prefix in the same data root.
+    fn find_successor_prefix(&self, before: Option<&str>, log: &str) -> Option<String>;
+
+    /// Whether the table prefix `published` belongs to another data root: it is inside a data root other than `root`,
+    /// and the stream metadata does not name `root` as the stream's writer.
+    #[must_use]
+    fn is_in_other_data_root(&self, published: &str, root: &Path) -> bool;
+
+    /// Whether the data root that contains the table of `log` lists that table under a different stream UUID.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    fn is_referenced_by_other_stream(&self, published: &str, log: &str) -> Result<bool, MetadataError>;
+
+    /// Checks that all tables are in a bucket, where another machine can take them over.
+    ///
+    /// # Errors
+    /// [`MetadataError::LocalTableInGroup`].
+    fn check_replicable(&self) -> Result<(), MetadataError>;
+}
+
+impl TableLocations for StreamMetadata {
+    fn is_written_by(&self, root: &Path) -> bool {
+        self.writer_root().is_some_and(|writer| is_same_directory(writer, root))
+    }
+
+    fn writer_root(&self) -> Option<&Path> {
+        self.owner.as_ref().filter(|owner| !owner.data_root.is_empty()).map(|owner| Path::new(&owner.data_root))
+    }
+
+    fn ownership_prefix(&self) -> String {
+        let published = self.live_log.published.as_deref().unwrap_or_default();
+        let in_root = data_root_of(published, &self.stream).map(|root| local_uri(&root.join(&self.stream)));
+        in_root.unwrap_or_else(|| published.to_owned())
+    }
+
+    fn has_external_record(&self, root: &Path) -> bool {
+        !is_inside(&self.ownership_prefix(), root, &self.stream)
+    }
+
+    fn has_copy(&self, root: &Path) -> bool {
+        self.bucket_prefix().is_some() || self.external_directory().is_some() && self.has_external_record(root)
+    }
+
+    fn require_directory(&self, store: &ObjectStoreClient) {
+        let root = || data_root_of(self.live_log.published.as_deref()?, &self.stream);
+        if let Some(stream_dir) = root().and_then(|root| self.former_stream_dir(&root)) {
+            store.require_nonempty_directory(stream_dir);
+        } else if let Some(directory) = self.external_directory().or_else(root) {
+            store.require_directory(directory);
+        }
+    }
+
+    fn former_stream_dir(&self, root: &Path) -> Option<PathBuf> {
+        let stream_dir = root.join(&self.stream);
+        // A missing stream directory means that the stream was deleted only if the data root's trash directory exists;
+        // otherwise the volume may be unmounted. A journal file would prove nothing, because any startup creates one.
+        let is_deleted = || stream_dir.symlink_metadata().is_err() && root.join(TRASH_DIRECTORY).is_dir();
+        (self.writer_root().is_some() && !self.is_written_by(root) && !is_deleted()).then_some(stream_dir)
+    }
+
+    fn external_directory(&self) -> Option<PathBuf> {
+        let published = self.live_log.published.as_deref()?;
+        file_uri_to_path(published).filter(|_| data_root_of(published, &self.stream).is_none())
+    }
+
+    fn next_prefix(&self, root: &Path, log: &str) -> Result<String, MetadataError> {
         let Some(published) = &self.live_log.published else { return default_table_prefix(root, &self.stream, log) };
         match data_root_of(published, &self.stream).filter(|recorded_root| is_same_directory(recorded_root, root)) {
             Some(recorded_root) => default_table_prefix(&recorded_root, &self.stream, log),
@@ -116,29 +160,18 @@ impl StreamMetadata {
         }
     }
 
-    /// Finds the URI prefix of an existing Iceberg table for `log`, given the previous log's prefix `before`.
-    ///
-    /// Tries both prefixes that [`StreamMetadata::next_prefix`] can choose: first `before` itself, which a restoring
-    /// data root uses, then the log's default prefix in the same data root.
-    pub(crate) fn find_successor_prefix(&self, before: Option<&str>, log: &str) -> Option<String> {
+    fn find_successor_prefix(&self, before: Option<&str>, log: &str) -> Option<String> {
         let own =
             data_root_of(before?, &self.stream).and_then(|root| default_table_prefix(&root, &self.stream, log).ok());
         before.map(str::to_owned).into_iter().chain(own).find(|prefix| has_table(prefix, log))
     }
 
-    /// Whether the table prefix `published` belongs to another data root: it is inside a data root other than `root`,
-    /// and the stream metadata does not name `root` as the stream's writer.
-    #[must_use]
-    pub(crate) fn is_in_other_data_root(&self, published: &str, root: &Path) -> bool {
+    fn is_in_other_data_root(&self, published: &str, root: &Path) -> bool {
         !self.is_written_by(root)
             && data_root_of(published, &self.stream).is_some_and(|other| !is_same_directory(&other, root))
     }
 
-    /// Whether the data root that contains the table of `log` lists that table under a different stream UUID.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub(crate) fn is_referenced_by_other_stream(&self, published: &str, log: &str) -> Result<bool, MetadataError> {
+    fn is_referenced_by_other_stream(&self, published: &str, log: &str) -> Result<bool, MetadataError> {
         let Some(root) = data_root_of(published, &self.stream) else { return Ok(false) };
         let Some(other_metadata) = MetadataStore::read_local_if_valid(&root, &self.stream)? else { return Ok(false) };
         let is_same_prefix = |prefix: &str| {
@@ -146,6 +179,15 @@ impl StreamMetadata {
         };
         Ok(other_metadata.stream_id != self.stream_id
             && other_metadata.tables().any(|(prefix, name)| name == log && is_same_prefix(prefix)))
+    }
+
+    fn check_replicable(&self) -> Result<(), MetadataError> {
+        match self.tables().find(|(prefix, _)| !streamcast_proto::is_s3_uri(prefix)) {
+            Some((prefix, _)) => {
+                Err(MetadataError::LocalTableInGroup { stream: self.stream.clone(), location: prefix.to_owned() })
+            }
+            None => Ok(()),
+        }
     }
 }
 

@@ -1,11 +1,12 @@
 //! Removes the metadata copy of a deleted stream.
 
 use streamcast_sys::{failpoint, remove_durable};
+use streamcast_table::StreamMetadata;
 
 use super::error::MetadataError;
-use super::model::StreamMetadata;
 use super::store::MetadataStore;
 use super::{files, holes_file};
+use crate::TableLocations as _;
 
 impl MetadataStore {
     /// Deletes the metadata copy next to the stream's tables. In a bucket the hint and the current version go last, so

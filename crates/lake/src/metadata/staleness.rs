@@ -4,13 +4,13 @@
 use std::path::Path;
 
 use streamcast_proto::RetentionPolicy;
-use streamcast_table::OwnerFencingToken;
+use streamcast_table::{OwnerFencingToken, StreamMetadata};
 
 use super::relocation::has_table;
+use crate::TableLocations as _;
 use crate::metadata::error::MetadataError;
 use crate::metadata::files;
 use crate::metadata::location::check_may_replace;
-use crate::metadata::model::StreamMetadata;
 use crate::metadata::store::{MetadataStore, MetadataVersion};
 use crate::ownership::store::owner_copy_dir;
 
@@ -147,14 +147,6 @@ impl MetadataStore {
         let location = self.location_at_prefix(current.directory())?;
         let versions = location.list_files().await?.into_iter().filter(|name| files::version_number(name).is_some());
         Ok(versions.max_by_key(|name| files::version_number(name)))
-    }
-}
-
-impl StreamMetadata {
-    /// Returns the error for a data root in which this metadata's live log has ended without its knowledge.
-    pub(crate) fn log_ended(&self) -> MetadataError {
-        let evidence = format!("log {:?} was already migrated, retired or deleted", self.live_log.name);
-        MetadataError::Stale { stream: self.stream.clone(), evidence }
     }
 }
 

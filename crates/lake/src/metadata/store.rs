@@ -11,14 +11,14 @@ use futures_util::future::FutureExt as _;
 use streamcast_proto::{DiagnosticDisplayExt as _, RetentionPolicy, is_s3_uri};
 use streamcast_store::check_mounted;
 use streamcast_sys::may_exist;
-use streamcast_table::read_manifest_parquet;
+use streamcast_table::{StreamMetadata, read_manifest_parquet};
 
 use super::backend::{LocalDiskBackend, MetadataBackend};
 use super::error::MetadataError;
 use super::files::{self, MetadataPaths};
 use super::location::{MetadataLocation, VersionHintPrecondition, check_may_replace};
-use super::model::StreamMetadata;
 use super::staleness::ignore_corrupt_metadata;
+use crate::TableLocations as _;
 
 /// Order in which a metadata commit writes the data root and the copy next to the tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use streamcast_sys::{
     chown_to_parent_owner, create_dir_durable, ignore_not_found, is_absent_or_inaccessible, sync_directory,
 };
+use streamcast_table::log_number;
 
 use super::error::MetadataError;
 use super::files::{MANIFEST_SUFFIX, TEMP_SUFFIX, VERSION_SUFFIX, VERSIONS_DIR_SUFFIX};
-use super::model::log_number;
 use crate::ownership::OWNERSHIP_FILE;
 
 /// Staging directory names for the metadata of a deleted stream, during and after copying. Neither is a valid stream

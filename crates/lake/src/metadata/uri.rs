@@ -5,9 +5,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use streamcast_proto::is_s3_uri;
+use streamcast_table::StreamMetadata;
 
 use super::files::MetadataPaths;
-use super::model::StreamMetadata;
 
 /// Returns the greeting's `metadata` and `metadata_hint` URIs (docs/reference/protocol.md#greeting): the plain copy and
 /// the version hint. They point into the bucket if the tables are in one, else into the data root `root`.
@@ -59,7 +59,7 @@ fn percent_encode(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::model::LiveLogMetadata;
+    use streamcast_table::LiveLogMetadata;
 
     fn document(name: &str, published: &str) -> StreamMetadata {
         let live = LiveLogMetadata {

@@ -4,9 +4,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use streamcast_proto::json;
-use streamcast_table::GroupLeadership;
+use streamcast_table::{GroupLeadership, StreamMetadata};
 
-use crate::metadata::{MetadataError, MetadataStore, StreamMetadata, files};
+use crate::TableLocations as _;
+use crate::metadata::{MetadataError, MetadataStore, files};
 
 /// Name of the file that marks a data root as replicated.
 const MEMBERSHIP_FILE: &str = ".replication";
@@ -58,21 +59,6 @@ impl GroupMembership {
     /// URI of the object that holds a stream's table location. The journal does not record it.
     pub(crate) fn location_uri(&self, stream_id: &str) -> String {
         format!("{}/locations/{stream_id}", self.url)
-    }
-}
-
-impl StreamMetadata {
-    /// Checks that all tables are in a bucket, where another machine can take them over.
-    ///
-    /// # Errors
-    /// [`MetadataError::LocalTableInGroup`].
-    pub fn check_replicable(&self) -> Result<(), MetadataError> {
-        match self.tables().find(|(prefix, _)| !streamcast_proto::is_s3_uri(prefix)) {
-            Some((prefix, _)) => {
-                Err(MetadataError::LocalTableInGroup { stream: self.stream.clone(), location: prefix.to_owned() })
-            }
-            None => Ok(()),
-        }
     }
 }
 

@@ -7,12 +7,13 @@ use serde::{Deserialize, Serialize};
 use streamcast_proto::{is_s3_uri, json};
 use streamcast_store::{check_mounted, put_file_if_absent};
 use streamcast_sys::{failpoint, nofollow_options};
-use streamcast_table::OwnerFencingToken;
+use streamcast_table::{OwnerFencingToken, StreamMetadata};
 
 use super::identity::{file_identity, this_root};
 use super::protocol::{OwnershipStore, Takeover};
 use super::record::{OwnershipRecord, OwnershipState};
-use crate::metadata::{MetadataBackend, MetadataError, MetadataStore, StreamMetadata, files};
+use crate::TableLocations as _;
+use crate::metadata::{MetadataBackend, MetadataError, MetadataStore, files};
 
 /// File name of the ownership record. It cannot collide with a log name.
 pub(crate) const OWNERSHIP_FILE: &str = ".ownership";

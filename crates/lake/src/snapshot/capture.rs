@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use streamcast_proto::{JournalStreamMetadata, Schema};
 use streamcast_store::local_uri;
-use streamcast_table::{DataFile, IcebergTable, first_missing_offsets};
+use streamcast_table::{DataFile, FinishedLogMetadata, IcebergTable, StreamMetadata, first_missing_offsets};
 
 use super::lease::ReadLease;
 use super::tail::UnsealedRowReader;
 use crate::catalog::{LogFileListView, ParquetFileEntry};
 use crate::lifecycle::LifecycleError;
 use crate::maintenance::{MaintenanceError, TableMaintenanceService};
-use crate::metadata::{FinishedLogMetadata, MetadataInitOptions, MetadataStore, StreamMetadata, initial_metadata};
+use crate::metadata::{MetadataInitOptions, MetadataStore, initial_metadata};
 
 /// Maximum number of attempts per snapshot.
 const MAX_ATTEMPTS: usize = 16;

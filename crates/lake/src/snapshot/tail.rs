@@ -5,14 +5,13 @@ use std::sync::Arc;
 
 use streamcast_journal::JournalRowReader;
 use streamcast_proto::JournalStreamMetadata;
-use streamcast_table::{ParquetRowReader, first_offset_outside};
+use streamcast_table::{LiveLogMetadata, ParquetRowReader, first_offset_outside};
 use tokio::runtime::Handle;
 
 use crate::lifecycle::finish_log::layout;
 use crate::maintenance::context::SharedMaintenanceResources;
 use crate::maintenance::file_source::open_source;
 use crate::maintenance::{MaintenanceError, TableMaintenanceService};
-use crate::metadata::LiveLogMetadata;
 
 /// Bytes of rows per page. Each page of the journal is one short read transaction.
 const PAGE_BYTES: usize = 1 << 20;

@@ -1,17 +1,12 @@
-//! The parts of a stream's metadata that a reader needs (docs/internals/storage-format.md#stream-metadata).
+//! Finds and reads the metadata of a published stream (docs/internals/storage-format.md#stream-metadata).
 
 use std::ops::Range;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use streamcast_proto::{EmptyOffsetRange, is_s3_uri, json, percent_decode};
 use streamcast_store::{ObjectStoreClient, StoreError};
-use streamcast_table::TableError;
-
-/// Highest supported format versions of the stream metadata and of `holes.json`.
-const METADATA_FORMAT: u32 = 3;
-const HOLES_FORMAT: u32 = 1;
+use streamcast_table::{OffsetHolesFile, StreamMetadata, TableError};
 
 /// A published stream is unreadable or incomplete.
 #[derive(Debug, thiserror::Error)]
@@ -32,43 +27,6 @@ pub(super) enum PublishedReadError {
     StaleMetadata(String),
     #[error("its metadata keeps changing")]
     Conflict,
-}
-
-/// One version of a stream's metadata.
-#[derive(Debug, PartialEq, Deserialize)]
-pub(super) struct PublishedMetadata {
-    streamcast_metadata: u32,
-    pub(super) stream: String,
-    pub(super) stream_id: String,
-    pub(super) sealed_logs: Vec<PublishedLog>,
-    pub(super) live_log: PublishedLog,
-    pub(super) retirement: Option<PublishedRetirement>,
-}
-
-#[derive(Debug, PartialEq, Deserialize)]
-pub(super) struct PublishedLog {
-    pub(super) name: String,
-    /// Prefix of the log's table.
-    pub(super) published: Option<String>,
-    /// First offset that retention has not expired.
-    pub(super) start_offset: i64,
-    /// `None` for the live log.
-    pub(super) end_offset: Option<i64>,
-    pub(super) schema: Value,
-    /// Columns by which the rows of each file are sorted; `None` if unknown.
-    pub(super) sort_by: Option<Vec<String>>,
-}
-
-#[derive(Debug, PartialEq, Deserialize)]
-pub(super) struct PublishedRetirement {
-    pub(super) end_offset: i64,
-}
-
-#[derive(Deserialize)]
-struct PublishedHoles {
-    streamcast_holes: u32,
-    stream_id: String,
-    holes: Vec<(i64, i64, Option<i64>)>,
 }
 
 #[derive(Deserialize)]
@@ -105,7 +63,7 @@ impl<'a> MetadataDirectory<'a> {
         store: &'a ObjectStoreClient,
         base: &str,
         stream: &str,
-    ) -> Result<Option<(Self, PublishedMetadata)>, PublishedReadError> {
+    ) -> Result<Option<(Self, StreamMetadata)>, PublishedReadError> {
         let directory = Self { store, uri: format!("{base}/{stream}.metadata") };
         if let Some(metadata) = directory.current().await? {
             return Ok(Some((directory, metadata)));
@@ -122,39 +80,28 @@ impl<'a> MetadataDirectory<'a> {
     }
 
     /// Reads the version that the hint names, or the plain copy if there is no hint.
-    pub(super) async fn current(&self) -> Result<Option<PublishedMetadata>, PublishedReadError> {
+    pub(super) async fn current(&self) -> Result<Option<StreamMetadata>, PublishedReadError> {
         let hint = self.store.get(&format!("{}/version-hint.text", self.uri)).await?;
         let uri = match &hint {
             Some(version) => format!("{}/{}", self.uri, String::from_utf8_lossy(version).trim()),
             None => format!("{}.json", self.uri),
         };
-        match read_json::<PublishedMetadata>(self.store, &uri).await? {
-            None if hint.is_some() => Err(PublishedReadError::Missing(uri)),
-            Some(metadata) if metadata.streamcast_metadata > METADATA_FORMAT => {
-                Err(invalid(&uri, format_args!("unsupported format {}", metadata.streamcast_metadata)))
-            }
-            metadata => Ok(metadata),
-        }
+        let Some(bytes) = self.store.get(&uri).await? else {
+            return if hint.is_some() { Err(PublishedReadError::Missing(uri)) } else { Ok(None) };
+        };
+        let text = str::from_utf8(&bytes).map_err(|error| invalid(&uri, error))?;
+        StreamMetadata::parse(text).map(Some).map_err(|reason| invalid(&uri, reason))
     }
 
     /// Reads the erased and skipped offsets of the stream, in ascending order.
-    pub(super) async fn holes(
-        &self,
-        metadata: &PublishedMetadata,
-    ) -> Result<Vec<EmptyOffsetRange>, PublishedReadError> {
+    pub(super) async fn holes(&self, metadata: &StreamMetadata) -> Result<Vec<EmptyOffsetRange>, PublishedReadError> {
         let uri = format!("{}/holes.json", self.uri);
-        match read_json::<PublishedHoles>(self.store, &uri).await? {
-            None => Ok(Vec::new()),
-            Some(file) if file.streamcast_holes != HOLES_FORMAT => {
-                Err(invalid(&uri, format_args!("unsupported format {}", file.streamcast_holes)))
-            }
-            Some(file) if file.stream_id != metadata.stream_id => {
-                Err(invalid(&uri, format_args!("it belongs to stream {}", file.stream_id)))
-            }
-            Some(file) => {
-                Ok(file.holes.into_iter().map(|(first, end, marker)| EmptyOffsetRange { first, end, marker }).collect())
-            }
+        let Some(bytes) = self.store.get(&uri).await? else { return Ok(Vec::new()) };
+        let file = OffsetHolesFile::parse(&bytes).map_err(|reason| invalid(&uri, reason))?;
+        if file.stream_id != metadata.stream_id {
+            return Err(invalid(&uri, format_args!("it belongs to stream {}", file.stream_id)));
         }
+        Ok(file.holes)
     }
 }
 

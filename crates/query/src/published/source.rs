@@ -8,9 +8,11 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use streamcast_proto::{Schema, copy_binary_encodings};
 use streamcast_store::ObjectStoreClient;
-use streamcast_table::{DataFile, IcebergTable, first_missing_offsets, first_offset_outside};
+use streamcast_table::{
+    DataFile, IcebergTable, LiveLogMetadata, StreamMetadata, first_missing_offsets, first_offset_outside,
+};
 
-use super::metadata::{MetadataDirectory, PublishedLog, PublishedMetadata, PublishedReadError, invalid};
+use super::metadata::{MetadataDirectory, PublishedReadError, invalid};
 use crate::error::QueryError;
 use crate::source::{LogSnapshot, StreamSnapshot, StreamSource};
 
@@ -108,19 +110,20 @@ impl TableReader<'_> {
     async fn capture(
         &self,
         directory: &MetadataDirectory<'_>,
-        metadata: &PublishedMetadata,
+        metadata: &StreamMetadata,
     ) -> Result<PublishedStream, PublishedReadError> {
         let live = &metadata.live_log;
-        let compile = |log: &PublishedLog| {
+        let compile = |log: &LiveLogMetadata| {
             let mut schema = log.schema.clone();
             copy_binary_encodings(&live.schema, &mut schema);
             Schema::compile(&schema, true).map(Arc::new).map_err(|error| invalid(self.base, error))
         };
         let retired_end = metadata.retirement.as_ref().map(|retirement| retirement.end_offset);
-        let all_logs = metadata.sealed_logs.iter().map(|log| (log, log.end_offset)).chain([(live, retired_end)]);
+        let finished = metadata.sealed_logs.iter().map(|log| (log.as_live(), Some(log.end_offset)));
+        let all_logs: Vec<_> = finished.chain([(live.clone(), retired_end)]).collect();
         let (mut logs, mut expected) = (Vec::new(), Vec::new());
-        for (log, end) in all_logs.collect::<Vec<_>>() {
-            let files = self.list_files(log, end).await?;
+        for (log, end) in &all_logs {
+            let files = self.list_files(log, *end).await?;
             let end = end.or(files.last().map(|file| file.end)).unwrap_or(log.start_offset);
             expected.push((&log.name, log.start_offset..end));
             logs.push(LogSnapshot { schema: compile(log)?, files, unsealed: None });
@@ -137,22 +140,22 @@ impl TableReader<'_> {
             let gaps = log.files.windows(2).map(|pair| first_offset_outside(&erased, pair[0].end)..pair[1].start);
             skipped.extend(gaps.filter(|gap| !gap.is_empty()));
         }
-        let floor = metadata.sealed_logs.first().unwrap_or(live).start_offset;
+        let floor = metadata.first_offset();
         let offsets = floor..expected.last().map_or(floor, |(_, offsets)| offsets.end);
         let (schema, store) = (compile(live)?, self.store.clone());
-        let is_unsorted = |log: &PublishedLog| log.sort_by.as_ref().is_some_and(Vec::is_empty);
+        let is_unsorted = |log: &LiveLogMetadata| log.sort_by.as_ref().is_some_and(Vec::is_empty);
         Ok(PublishedStream {
             name: metadata.stream.clone(),
             stream_id: metadata.stream_id.clone(),
             snapshot: StreamSnapshot { schema, offsets, erased, logs, store, guard: None },
             skipped,
             is_retired: retired_end.is_some(),
-            is_in_offset_order: metadata.sealed_logs.iter().chain([live]).all(is_unsorted),
+            is_in_offset_order: all_logs.iter().all(|(log, _)| is_unsorted(log)),
         })
     }
 
     /// Lists the unexpired files of `log`, which is finished if it has an `end` offset.
-    async fn list_files(&self, log: &PublishedLog, end: Option<i64>) -> Result<Vec<DataFile>, PublishedReadError> {
+    async fn list_files(&self, log: &LiveLogMetadata, end: Option<i64>) -> Result<Vec<DataFile>, PublishedReadError> {
         if end.is_some_and(|end| end <= log.start_offset) {
             return Ok(Vec::new());
         }

@@ -10,12 +10,13 @@ use streamcast_config::BrokerConfig;
 use streamcast_journal::{DeletedStream, Journal, JournalAccess};
 use streamcast_lake::{
     CATALOG_FILE, MaintenanceError, MetadataError, MetadataStore, ParquetFileCatalog, StreamDeletionRequest,
-    StreamMetadata, TABLE_SUBDIRS, TableMaintenanceService, check_stream_directory_owner, delete_published_data,
-    file_uri_to_path, join_uri, vacate_stream_directory,
+    TABLE_SUBDIRS, TableLocations as _, TableMaintenanceService, check_stream_directory_owner, delete_published_data,
+    file_uri_to_path, vacate_stream_directory,
 };
 use streamcast_proto::{DiagnosticDisplayExt as _, TRASH_DIRECTORY};
-use streamcast_store::{ObjectStoreClient, StoreConfig};
+use streamcast_store::{ObjectStoreClient, StoreConfig, join_uri};
 use streamcast_sys::{block_on, ignore_not_found, may_exist, now_us, remove_durable, sync_directory};
+use streamcast_table::StreamMetadata;
 
 use super::probe::{OPEN_PROBE_TIMEOUT, check_responsive};
 use crate::error::ServiceError;

@@ -9,13 +9,13 @@ use streamcast_journal::{JOURNAL_FILE, Journal, JournalAccess, RetentionFloor};
 use streamcast_lake::{
     DataLossReport, DataRoot, LifecycleError, MaintenanceRuntimeSettings, MaintenanceSettings, MetadataBackend,
     MetadataInitOptions, MetadataStore, MigrationOutcome, OfflineDataRoot, OfflineStreamSettings,
-    SchemaMigrationStatus, StreamMaintenanceParams, StreamMetadata, TableMaintenanceService, ensure_metadata,
-    metadata_uris,
+    SchemaMigrationStatus, StreamMaintenanceParams, TableMaintenanceService, ensure_metadata, metadata_uris,
 };
 use streamcast_proto::{ColumnHistory, DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, resolve_stream_key};
 use streamcast_seek::{KeyIndex, KeyIndexSpec};
 use streamcast_store::{S3Config, StoreConfig};
 use streamcast_sys::{StreamCounters, ThreadCpuAssignment};
+use streamcast_table::StreamMetadata;
 
 use super::startup::StartupFailures;
 use super::validate::{StartupMigrationPhase, validate_streams};

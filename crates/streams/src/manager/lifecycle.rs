@@ -3,10 +3,11 @@
 
 use streamcast_journal::JournalHandle;
 use streamcast_lake::{
-    DataRoot, LifecycleError, LiveLogMetadata, MetadataStore, MetadataVersion, evict_finished_logs, is_journal_behind,
-    reconcile_stream, reconcile_with_catalog, register_unserved_stream,
+    DataRoot, LifecycleError, MetadataStore, MetadataVersion, evict_finished_logs, is_journal_behind, reconcile_stream,
+    reconcile_with_catalog, register_unserved_stream,
 };
 use streamcast_proto::JournalStreamMetadata;
+use streamcast_table::LiveLogMetadata;
 
 use super::lake_setup::maintenance_settings;
 use super::stream_manager::StreamManager;

@@ -8,7 +8,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use streamcast_lake::{MetadataStore, external_table_prefix, file_uri_to_path, join_uri};
+use streamcast_lake::{MetadataStore, external_table_prefix, file_uri_to_path};
+use streamcast_store::join_uri;
 
 use crate::error::ServiceError;
 

@@ -4,15 +4,15 @@
 //! none. When the follower is promoted, each stream takes the place of its replica and keeps the subscribers.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use streamcast_config::{BrokerConfig, StreamConfig};
 use streamcast_journal::{JournalAccess as _, LogRecord};
-use streamcast_lake::{GroupMembership, StreamMetadata};
+use streamcast_lake::GroupMembership;
 use streamcast_proto::{JournalStreamMetadata, Schema, check_durable_name};
 use streamcast_session::{ServedStream, SessionInboxMessage, load_end_offset};
 use streamcast_shards::ShardCommand;
+use streamcast_table::StreamMetadata;
 
 use super::build::{self, ServedStreamConstructorArgs};
 use super::declared_streams::{definition_config, reconcile_declarations};

@@ -9,11 +9,12 @@ use std::sync::Arc;
 use streamcast_config::{BrokerConfig, StreamConfig};
 use streamcast_journal::{Journal, JournalAccess};
 use streamcast_lake::{
-    DeclaredTableLayout, FinishedLogMetadata, MetadataError, MetadataInitOptions, MetadataStore, check_migration,
-    check_published_prefix, prepare_new_stream_location,
+    DeclaredTableLayout, MetadataError, MetadataInitOptions, MetadataStore, check_migration, check_published_prefix,
+    prepare_new_stream_location,
 };
 use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata, Schema};
 use streamcast_store::ObjectStoreClient;
+use streamcast_table::FinishedLogMetadata;
 
 use super::build::{check_name, compile_schema, config_from_record, durable_spec, with_default_location};
 use super::cleanup::{blocks_location, unfinished};

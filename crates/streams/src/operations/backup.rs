@@ -7,9 +7,10 @@ use serde_json::json;
 use streamcast_journal::{Command, DeclarationRow, JournalAccess, RegistryContents};
 use streamcast_lake::{
     BackupError, BackupProgress, BackupRestore, BackupSummary, IncompleteRestoreMarker, OmittedStream,
-    RestoredBackupStream, join_uri, write_backup,
+    RestoredBackupStream, write_backup,
 };
 use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_store::join_uri;
 
 use super::context::StreamOperations;
 use super::error::not_found;

@@ -12,8 +12,9 @@ use streamcast_journal::{
 };
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, RetentionUpdate, Schema, check_durable_name};
 use streamcast_sys::now_us;
-use streamcast_table::TableLayout;
+use streamcast_table::{LiveLogMetadata, RetiredStreamMetadata, StreamMetadata, TableLayout};
 
+use crate::TableLocations as _;
 use crate::catalog::CATALOG_FILE;
 use crate::lifecycle::bulk_load::{
     BulkLoadError, BulkLoadProgress, BulkLoadRequest, BulkLoadTarget, CommittedBulkLoadRange,
@@ -29,8 +30,8 @@ use crate::lifecycle::retirement::{retire_stream, revive_stream};
 use crate::lifecycle::{bulk_load, finish_log, migration_plan, reconciliation};
 use crate::maintenance::{MaintenanceRuntimeSettings, MaintenanceSettings, TableMaintenanceService};
 use crate::metadata::{
-    LiveLogMetadata, MetadataInitOptions, MetadataStore, MetadataVersion, RetiredStreamMetadata, StreamMetadata,
-    check_matches_journal, default_table_prefix, ensure_metadata, initial_metadata,
+    MetadataInitOptions, MetadataStore, MetadataVersion, check_matches_journal, default_table_prefix, ensure_metadata,
+    initial_metadata,
 };
 
 /// Row count and end offset of a published Iceberg table.

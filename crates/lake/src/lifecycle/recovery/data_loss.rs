@@ -8,7 +8,6 @@ use streamcast_table::{DataFile, IcebergTable, TableError};
 
 use super::hole_scan::{scan_holes, unknown_holes};
 use super::restore::last_timestamp;
-use crate::MetadataError;
 use crate::catalog::ParquetFileEntry;
 use crate::lifecycle::context::DataRootStorageHandles;
 use crate::lifecycle::error::LifecycleError;
@@ -16,6 +15,7 @@ use crate::lifecycle::finish_log::{layout, table_spec};
 use crate::maintenance::find_newer_file;
 use crate::metadata::{MetadataStaleness, MetadataStore, MetadataVersion, data_directory, file_uri_to_path};
 use crate::ownership::RESTORE_OFFSET_GAP;
+use crate::{MetadataError, TableLocations as _};
 
 /// Result of accepting the loss of a stream's last journal commits.
 #[derive(Debug, Clone, PartialEq, Eq)]

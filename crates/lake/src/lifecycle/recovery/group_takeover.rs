@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 use futures_util::{FutureExt as _, StreamExt as _};
 use streamcast_journal::{Command, DataLossRepairPlan, DeletedStream, JournalAccess};
 use streamcast_proto::{EmptyOffsetRange, JournalStreamMetadata, TRASH_DIRECTORY, check_durable_name};
-use streamcast_store::StoreError;
+use streamcast_store::{StoreError, join_uri};
 use streamcast_sys::{failpoint, remove_durable};
-use streamcast_table::{CommitOptions, IcebergTable, OwnerFencingToken};
+use streamcast_table::{CommitOptions, IcebergTable, OwnerFencingToken, StreamMetadata};
 
 use super::takeover::take_over_finished_table;
+use crate::TableLocations as _;
 use crate::catalog::{ClaimNote, NewCatalogLogEntry, NewParquetFileEntry, ParquetFileOrigin};
 use crate::lifecycle::conflict_retry::retry_on_conflict;
 use crate::lifecycle::context::DataRootStorageHandles;
@@ -24,7 +25,7 @@ use crate::lifecycle::reconciliation::is_journal_behind;
 use crate::maintenance::{MaintenanceError, TableMaintenanceService};
 use crate::metadata::{
     MetadataCopyWriteOrder, MetadataError, MetadataInitOptions, MetadataStore, MetadataVersion,
-    StatisticsManifestUpdate, StreamMetadata, check_matches_journal, initial_metadata, join_uri,
+    StatisticsManifestUpdate, check_matches_journal, initial_metadata,
 };
 use crate::ownership::{
     GroupMembership, OwnershipRecord, OwnershipState, OwnershipStore as _, RESTORE_OFFSET_GAP, this_root,

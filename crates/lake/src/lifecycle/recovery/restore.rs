@@ -9,10 +9,11 @@ use std::path::{Path, PathBuf};
 
 use streamcast_journal::{Command, DataRootLock, RestoredStreamDescriptor};
 use streamcast_proto::{DiagnosticDisplayExt as _, RowErasureRecord, Schema};
-use streamcast_store::{ObjectStoreClient, is_same_directory};
+use streamcast_store::{ObjectStoreClient, is_same_directory, join_uri};
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
-    CommitOptions, DataFile, IcebergTable, LogStatistics, OwnerFencingToken, TableLayout, UNKNOWN_TIMESTAMPS,
+    CommitOptions, DataFile, IcebergTable, LiveLogMetadata, LogStatistics, OwnerFencingToken, StreamMetadata,
+    TableLayout, UNKNOWN_TIMESTAMPS,
 };
 
 use super::hole_scan::scan_holes;
@@ -21,7 +22,6 @@ use super::roll_forward::{adopt_existing_table, discover_later_logs, discover_pu
 use super::source::{candidate_prefixes, find_source};
 use super::takeover::{take_epoch, take_over_finished_table, take_over_live_table};
 use super::warm_up::warm_local_tier;
-use crate::MetadataError;
 use crate::catalog::{ClaimNote, NewCatalogLogEntry, ParquetFileCatalog};
 use crate::lifecycle::conflict_retry::retry_on_conflict;
 use crate::lifecycle::context::{DataRootStorageHandles, StreamLifecycleDependencies};
@@ -31,9 +31,10 @@ use crate::lifecycle::finish_log::{layout, table_spec};
 use crate::lifecycle::retirement::revived_metadata;
 use crate::maintenance::find_newer_file;
 use crate::metadata::{
-    LiveLogMetadata, MetadataStore, MetadataVersion, PublisherFiles, StatisticsManifestUpdate, StreamMetadata,
-    check_published_prefix, data_root_has_stream, file_uri_to_path, find_conflicting_file, is_inside, join_uri,
+    MetadataStore, MetadataVersion, PublisherFiles, StatisticsManifestUpdate, check_published_prefix,
+    data_root_has_stream, file_uri_to_path, find_conflicting_file, is_inside,
 };
+use crate::{MetadataError, TableLocations as _};
 
 /// Source and options of a restore.
 #[derive(Debug, Clone)]

@@ -5,14 +5,16 @@ use std::path::PathBuf;
 
 use streamcast_proto::{DiagnosticDisplayExt as _, EmptyOffsetRange, json};
 use streamcast_store::ObjectStoreClient;
-use streamcast_table::{IcebergTable, LogStatistics, TableLayout, log_statistics};
+use streamcast_table::{
+    FinishedLogMetadata, IcebergTable, LiveLogMetadata, LogStatistics, StreamMetadata, TableLayout, log_statistics,
+    system_schema,
+};
 
 use super::hole_scan::unknown_holes;
 use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::finish_log::{layout, timestamp_range};
-use crate::metadata::{
-    FinishedLogMetadata, LiveLogMetadata, StreamMetadata, file_uri_to_path, has_table, system_schema,
-};
+use crate::metadata::{file_uri_to_path, has_table};
+use crate::{MetadataError, TableLocations as _};
 
 /// Finishes the live log and advances to the next one for as long as its table is retired or has a successor. Adds the
 /// holes of those logs to `known` and returns their statistics.
@@ -29,7 +31,8 @@ pub(crate) async fn discover_later_logs(
     let is_on_disk = file_uri_to_path(&metadata.live_log.table()).is_some();
     let Some(root) = metadata.writer_root().filter(|_| is_on_disk).map(PathBuf::from) else { return Ok(finished) };
     while let Some(mut table) = IcebergTable::open_strict(store, &metadata.live_log.table()).await? {
-        let (name, mark) = (metadata.next_log_name()?, table.retired());
+        let (name, mark) =
+            (metadata.next_log_name().ok_or_else(|| MetadataError::no_log_number(&metadata.stream))?, table.retired());
         let existing_prefix = metadata.find_successor_prefix(metadata.live_log.published.as_deref(), &name);
         // A log can have a successor although its table is not marked as retired, if a migration crashed between
         // committing the metadata and marking the table.

@@ -3,16 +3,16 @@
 
 use std::path::Path;
 
-use streamcast_store::{ObjectStoreClient, is_same_directory};
-use streamcast_table::IcebergTable;
+use streamcast_store::{ObjectStoreClient, is_same_directory, join_uri};
+use streamcast_table::{IcebergTable, OffsetHolesFile, StreamMetadata};
 
 use super::restore::RestoreOptions;
 use super::roll_forward::live_log_from_table;
+use crate::TableLocations as _;
 use crate::lifecycle::context::DataRootStorageHandles;
 use crate::lifecycle::error::LifecycleError;
 use crate::metadata::{
-    MetadataError, MetadataStore, MetadataVersion, OffsetHolesFile, StreamMetadata, file_uri_to_path,
-    ignore_corrupt_metadata, is_inside, join_uri,
+    MetadataError, MetadataStore, MetadataVersion, file_uri_to_path, ignore_corrupt_metadata, is_inside,
 };
 use crate::ownership::{OwnershipRecord, OwnershipState, OwnershipStore as _};
 

@@ -9,17 +9,17 @@ use std::path::Path;
 use streamcast_journal::{ROOT_LOCK_FILE, end_offset_if_closed};
 use streamcast_store::ObjectStoreClient;
 use streamcast_sys::now_us;
-use streamcast_table::{CommitOptions, IcebergTable, OwnerFencingToken, finish_table_deletion};
+use streamcast_table::{CommitOptions, IcebergTable, OwnerFencingToken, StreamMetadata, finish_table_deletion};
 
 use super::restore::RestoreOptions;
 use super::source::{RestoreSource, find_source};
-use crate::MetadataError;
 use crate::lifecycle::conflict_retry::retry_on_conflict;
 use crate::lifecycle::context::DataRootStorageHandles;
 use crate::lifecycle::error::LifecycleError;
-use crate::metadata::{StreamMetadata, file_uri_to_path};
+use crate::metadata::file_uri_to_path;
 use crate::ownership::protocol::Takeover;
 use crate::ownership::{OwnershipRecord, OwnershipState, RESTORE_OFFSET_GAP, root_identity, this_root, unrecorded_gap};
+use crate::{MetadataError, TableLocations as _};
 
 /// Takes the next epoch of the stream `source`, and returns the new ownership record. `known_end` is the offset after
 /// the last one that its tables and holes show, and `table_owner` is the token in its live table.

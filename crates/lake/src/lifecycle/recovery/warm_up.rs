@@ -8,11 +8,11 @@ use futures_util::future::ready;
 use futures_util::stream::{self, StreamExt as _};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_store::StoreError;
-use streamcast_table::DataFile;
+use streamcast_table::{DataFile, LiveLogMetadata};
 
 use crate::catalog::{NewParquetFileEntry, ParquetFileOrigin};
 use crate::lifecycle::context::DataRootStorageHandles;
-use crate::metadata::{LiveLogMetadata, data_directory, file_uri_to_path};
+use crate::metadata::{data_directory, file_uri_to_path};
 
 /// Size at which a Parquet file counts as fully compacted. A restore downloads only the files newer than the newest
 /// such file.

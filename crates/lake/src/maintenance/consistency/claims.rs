@@ -9,16 +9,17 @@ use streamcast_proto::{
     DiagnosticDisplayExt as _, EmptyOffsetRange, JournalStreamMetadata, Schema, check_durable_name,
 };
 use streamcast_sys::{StreamCounters, failpoint, now_us};
-use streamcast_table::{CommitOptions, IcebergTable, TableError};
+use streamcast_table::{CommitOptions, IcebergTable, StreamMetadata, TableError};
 
 use super::fencing::{RECORD_TIMEOUT, is_copy, local_claim};
 use super::startup_check::{check_catalog, verify_copy};
+use crate::TableLocations as _;
 use crate::catalog::{ClaimNote, LogFileListView};
 use crate::maintenance::context::SharedMaintenanceResources;
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::stream_state::{StreamMaintenanceParams, StreamMaintenanceState};
 use crate::maintenance::{MaintenanceSettings, TableMaintenanceService};
-use crate::metadata::{MetadataError, MetadataStore, MetadataVersion, StreamMetadata};
+use crate::metadata::{MetadataError, MetadataStore, MetadataVersion};
 use crate::ownership::{OwnershipState, unrecorded_gap};
 
 /// Time for which a shutdown waits without any release completing.

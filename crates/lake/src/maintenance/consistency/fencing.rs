@@ -8,15 +8,16 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use streamcast_journal::was_copied_before_upgrade;
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
+use streamcast_table::StreamMetadata;
 use tokio::sync::watch;
 
 use super::startup_check::open_and_verify;
+use crate::TableLocations as _;
 use crate::boxed::boxed;
 use crate::catalog::ClaimNote;
 use crate::maintenance::context::SharedMaintenanceResources;
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::stream_state::StreamMaintenanceState;
-use crate::metadata::StreamMetadata;
 use crate::ownership::LocalClaim;
 
 /// Interval between checks of an ownership record outside the data root.

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_proto::{JournalStreamMetadata, Schema};
 use streamcast_sys::{StreamCounters, may_exist, now_us};
-use streamcast_table::IcebergTable;
+use streamcast_table::{FinishedLogMetadata, IcebergTable, StreamMetadata};
 
 use super::purging::list_table_data;
 use crate::catalog::{NewParquetFileEntry, ParquetFileOrigin};
@@ -14,7 +14,7 @@ use crate::maintenance::consistency::fencing::confirm_ownership;
 use crate::maintenance::context::SharedMaintenanceResources;
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::stream_state::{StreamMaintenanceParams, StreamMaintenanceState};
-use crate::metadata::{FinishedLogMetadata, MetadataStore, StreamMetadata, file_uri_to_path};
+use crate::metadata::{MetadataStore, file_uri_to_path};
 
 /// A stream's finished logs and retention state, as a purge needs them.
 #[derive(Default)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::failpoint;
-use streamcast_table::IcebergTable;
+use streamcast_table::{FinishedLogMetadata, IcebergTable};
 
 use super::cleanup::{
     ORPHAN_MIN_AGE, empty_trash, expire_snapshots, files_kept_for_recovery, sweep_local, sweep_table,
@@ -18,7 +18,7 @@ use crate::maintenance::erasure::finished_logs::open_finished_log;
 use crate::maintenance::erasure::purging::remove_emptied_files;
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::stream_state::StreamMaintenanceState;
-use crate::metadata::{FinishedLogMetadata, MetadataStore};
+use crate::metadata::MetadataStore;
 
 /// Collects garbage in the stream's finished logs, including the last log of a retired stream. Errors are logged and
 /// retried on the next pass.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures_util::future::OptionFuture;
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::now_us;
+use streamcast_table::OffsetHolesFile;
 
 use crate::boxed::boxed;
 use crate::lifecycle::mark_finished_table;
@@ -14,7 +15,6 @@ use crate::maintenance::consistency::startup_check::check_before_metadata_write;
 use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::stream_state::StreamMaintenanceState;
-use crate::metadata::OffsetHolesFile;
 
 /// If the metadata is flagged dirty: syncs the metadata copy, recovers write intents in the bucket and marks finished
 /// tables. Startup defers this work so that it does not wait for a bucket.

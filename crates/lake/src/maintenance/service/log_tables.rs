@@ -1,11 +1,11 @@
 //! Lists a stream's logs and reads their Iceberg metadata, for the REST catalog.
 
 use bytes::Bytes;
-use streamcast_table::{IcebergTable, TableError};
+use streamcast_table::{IcebergTable, TableError, log_number};
 
 use super::TableMaintenanceService;
 use crate::maintenance::error::MaintenanceError;
-use crate::metadata::{MetadataError, MetadataStore, log_number};
+use crate::metadata::{MetadataError, MetadataStore};
 
 impl TableMaintenanceService {
     /// Returns the numbers of the logs that retention has not dropped, ascending. A stream's first log has number 1.

@@ -57,7 +57,7 @@ fn rows_expired_before_retirement_are_deleted() {
             context.storage(),
             "t",
             THIRD_FRAME_US + 1,
-            crate::PendingRetentionDeletion::GRACE,
+            streamcast_table::PendingRetentionDeletion::GRACE,
         ))
         .expect("too early");
     assert_eq!(early, RetentionOutcome::Unchanged);
@@ -348,7 +348,12 @@ fn restore_completes_interrupted_table_deletion() {
     let root = restore_at(&dir.path().join("next"), &published);
     let outcome = root
         .lake()
-        .block_on(delete_expired_files(root.lake().storage(), "t", i64::MAX, crate::PendingRetentionDeletion::GRACE))
+        .block_on(delete_expired_files(
+            root.lake().storage(),
+            "t",
+            i64::MAX,
+            streamcast_table::PendingRetentionDeletion::GRACE,
+        ))
         .expect("deleted");
     assert!(matches!(outcome, RetentionOutcome::Deleted { .. }) && !last.exists(), "{outcome:?}");
 }

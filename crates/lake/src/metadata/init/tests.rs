@@ -7,11 +7,10 @@ use std::sync::Mutex;
 
 use futures_util::future::{BoxFuture, pending, ready};
 use streamcast_store::StoreError;
-use streamcast_table::{OwnerFencingToken, write_manifest_parquet};
+use streamcast_table::{OffsetHolesFile, OwnerFencingToken, RetiredStreamMetadata, write_manifest_parquet};
 
 use super::*;
-use crate::metadata::model::RetiredStreamMetadata;
-use crate::metadata::{OffsetHolesFile, files};
+use crate::metadata::files;
 
 /// In-memory object store.
 #[derive(Debug, Default)]

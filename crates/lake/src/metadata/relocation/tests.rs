@@ -2,9 +2,11 @@
 
 use std::fs;
 
+use streamcast_table::{LiveLogMetadata, system_schema};
+
 use super::*;
+use crate::TableLocations as _;
 use crate::metadata::files;
-use crate::metadata::model::{LiveLogMetadata, system_schema};
 
 /// Creates a data root with one stream whose table prefix is `published`, and returns the stream's metadata.
 fn create_stream(root: &Path, published: &str) -> StreamMetadata {

@@ -1,7 +1,5 @@
 //! Metrics of the replication log.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use streamcast_sys::{NodeRole, ReplicationCounters};
 
 use super::{MetricFamilies, total};

@@ -5,11 +5,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use streamcast_proto::{ColumnHistory, RetentionPolicy, Schema, is_s3_uri, json};
-use streamcast_table::OwnerFencingToken;
+use streamcast_store::join_uri;
 
-use super::error::MetadataError;
-use super::format_version::FormatVersionField;
-use super::init::join_uri;
+use crate::owner::OwnerFencingToken;
 
 /// Format version of the metadata of an active stream.
 const FORMAT: u32 = 2;
@@ -80,9 +78,23 @@ pub struct FinishedLogMetadata {
 }
 
 impl FinishedLogMetadata {
+    /// Describes the log without its end, as when it was live.
+    #[must_use]
+    pub fn as_live(&self) -> LiveLogMetadata {
+        LiveLogMetadata {
+            name: self.name.clone(),
+            published: self.published.clone(),
+            start_offset: self.start_offset,
+            start_ts: self.start_ts,
+            schema: self.schema.clone(),
+            system_schema: self.system_schema.clone(),
+            sort_by: self.sort_by.clone(),
+        }
+    }
+
     /// Whether the log has the `streamcast_ts` column.
     #[must_use]
-    pub(crate) fn has_timestamps(&self) -> bool {
+    pub fn has_timestamps(&self) -> bool {
         self.system_schema["properties"].get("streamcast_ts").is_some()
     }
 
@@ -99,7 +111,7 @@ impl FinishedLogMetadata {
 
     /// Returns the URI of the log's Iceberg table.
     #[must_use]
-    pub(crate) fn table(&self) -> String {
+    pub fn table(&self) -> String {
         join_uri(self.published.as_deref().unwrap_or_default(), &self.name)
     }
 }
@@ -139,20 +151,20 @@ pub struct PendingRetentionDeletion {
 
 impl PendingRetentionDeletion {
     /// Default delay between committing a retention floor and deleting the files below it.
-    pub(crate) const GRACE: Duration = Duration::from_secs(3600);
+    pub const GRACE: Duration = Duration::from_secs(3600);
 
     const GRACE_US: i64 = Self::GRACE.as_micros() as i64;
 
     /// Returns this deletion backdated so that it is due, if a shorter `grace` period has ended at `now_us`.
     #[must_use]
-    pub(crate) fn expedited(&self, now_us: i64, grace: Duration) -> Option<Self> {
+    pub fn expedited(&self, now_us: i64, grace: Duration) -> Option<Self> {
         let has_ended = u128::try_from(now_us.saturating_sub(self.at)).is_ok_and(|us| us >= grace.as_micros());
         has_ended.then(|| Self { at: now_us.saturating_sub(Self::GRACE_US), ..self.clone() })
     }
 
     /// Whether the grace period has ended at `now_us`, so the expired files may be deleted.
     #[must_use]
-    pub(crate) fn is_due(&self, now_us: i64) -> bool {
+    pub fn is_due(&self, now_us: i64) -> bool {
         now_us >= self.at.saturating_add(Self::GRACE_US)
     }
 }
@@ -169,7 +181,7 @@ pub struct ExpiredLogAwaitingDeletion {
 impl ExpiredLogAwaitingDeletion {
     /// Returns the URI of the log's Iceberg table.
     #[must_use]
-    pub(crate) fn table(&self) -> String {
+    pub fn table(&self) -> String {
         join_uri(self.published.as_deref().unwrap_or_default(), &self.name)
     }
 }
@@ -214,7 +226,7 @@ impl StreamMetadata {
 
     /// Creates the metadata of a new stream with a single log.
     #[must_use]
-    pub(crate) fn new(stream: &str, stream_id: &str, live_log: LiveLogMetadata) -> Self {
+    pub fn new(stream: &str, stream_id: &str, live_log: LiveLogMetadata) -> Self {
         Self {
             streamcast_metadata: FORMAT,
             stream: stream.to_owned(),
@@ -231,14 +243,14 @@ impl StreamMetadata {
         }
     }
 
-    pub(crate) const FORMAT_FIELD: FormatVersionField =
-        FormatVersionField { key: "streamcast_metadata", latest: FORMAT_RETIRED };
+    /// The highest format version that this build reads.
+    pub const LATEST_FORMAT: u32 = FORMAT_RETIRED;
 
     /// Parses and validates stream metadata.
     ///
     /// # Errors
     /// Fails on invalid JSON, an unsupported format version, inconsistent offsets, or an unsafe log or file name.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, String> {
         let mut metadata: Self = json::deserialize(text).map_err(|error| error.to_string())?;
         // Releases without epochs recorded the writer in two further fields.
         metadata.others.remove("has_directory");
@@ -275,7 +287,7 @@ impl StreamMetadata {
 
     /// Serializes the metadata, with format version 3 if the stream is retired and 2 otherwise.
     #[must_use]
-    pub(crate) fn to_json(&self) -> String {
+    pub fn to_json(&self) -> String {
         let format = if self.retirement.is_some() { FORMAT_RETIRED } else { FORMAT };
         let metadata = Self { streamcast_metadata: format, ..self.clone() };
         // panics: never, all map keys are strings and all values are valid JSON
@@ -285,13 +297,13 @@ impl StreamMetadata {
     /// Serializes the stream metadata for its unversioned duplicate, which references the statistics manifest by its
     /// unversioned name too.
     #[must_use]
-    pub(crate) fn to_plain_json(&self) -> String {
+    pub fn to_plain_json(&self) -> String {
         let manifest = self.manifest.as_ref().map(|_| format!("{}.manifest.parquet", self.stream));
         Self { manifest, ..self.clone() }.to_json()
     }
 
     /// Iterates over the name and schema of each log, oldest first.
-    pub(crate) fn schemas(&self) -> impl Iterator<Item = (&str, &Value)> {
+    pub fn schemas(&self) -> impl Iterator<Item = (&str, &Value)> {
         let sealed = self.sealed_logs.iter().map(|log| (log.name.as_str(), &log.schema));
         sealed.chain(std::iter::once((self.live_log.name.as_str(), &self.live_log.schema)))
     }
@@ -307,49 +319,45 @@ impl StreamMetadata {
     }
 
     /// Returns `<stream>-vN`, where `N` is one above the highest log number in use. The first log is number 1, and logs
-    /// awaiting deletion count too.
-    ///
-    /// # Errors
-    /// [`MetadataError::LogNumberOverflow`] if the number would overflow.
-    pub(crate) fn next_log_name(&self) -> Result<String, MetadataError> {
+    /// awaiting deletion count too. `None` if the number would overflow.
+    #[must_use]
+    pub fn next_log_name(&self) -> Option<String> {
         let names = self.sealed_logs.iter().map(|log| &log.name).chain([&self.live_log.name]);
         let dropped = self.pending.iter().flat_map(|pending| pending.dropped.iter().map(|log| &log.name));
         let highest = names.chain(dropped).filter_map(|name| log_number(&self.stream, name)).max().unwrap_or(1);
-        let next =
-            highest.checked_add(1).ok_or_else(|| MetadataError::LogNumberOverflow { stream: self.stream.clone() })?;
-        Ok(format!("{}-v{next}", self.stream))
+        Some(format!("{}-v{}", self.stream, highest.checked_add(1)?))
     }
 
     /// Whether this metadata was written before the log named `log` was created.
     #[must_use]
-    pub(crate) fn is_older_than(&self, log: &str) -> bool {
+    pub fn is_older_than(&self, log: &str) -> bool {
         let numbers = log_number(&self.stream, &self.live_log.name).zip(log_number(&self.stream, log));
         numbers.is_some_and(|(live, other)| live < other)
     }
 
     /// Whether `other` shows that this version's live log has since been succeeded by another log or retired.
     #[must_use]
-    pub(crate) fn live_log_ended_in(&self, other: &Self) -> bool {
+    pub fn live_log_ended_in(&self, other: &Self) -> bool {
         let is_retired = other.live_log.name == self.live_log.name && other.retirement.is_some();
         (is_retired && self.retirement.is_none()) || self.is_older_than(&other.live_log.name)
     }
 
     /// Returns the table prefix if the tables are in a bucket.
     #[must_use]
-    pub(crate) fn bucket_prefix(&self) -> Option<&str> {
+    pub fn bucket_prefix(&self) -> Option<&str> {
         self.live_log.published.as_deref().filter(|prefix| is_s3_uri(prefix))
     }
 
     /// Returns the lowest offset a replay may start from, which is the start of the live log
     /// (docs/reference/protocol.md#replay). `None` if the stream is still in its first log.
     #[must_use]
-    pub(crate) fn floor(&self) -> Option<i64> {
+    pub fn floor(&self) -> Option<i64> {
         (self.live_log.name != self.stream).then_some(self.live_log.start_offset)
     }
 }
 
 /// Parses a log name: 1 for `<stream>`, `N` for `<stream>-vN`, otherwise `None`.
-pub(crate) fn log_number(stream: &str, name: &str) -> Option<u64> {
+pub fn log_number(stream: &str, name: &str) -> Option<u64> {
     let rest = name.strip_prefix(stream)?;
     if rest.is_empty() {
         return Some(1);
@@ -361,13 +369,13 @@ pub(crate) fn log_number(stream: &str, name: &str) -> Option<u64> {
 impl LiveLogMetadata {
     /// Returns the URI of the log's Iceberg table.
     #[must_use]
-    pub(crate) fn table(&self) -> String {
+    pub fn table(&self) -> String {
         join_uri(self.published.as_deref().unwrap_or_default(), &self.name)
     }
 
     /// Converts the live log into a finished log that ends at `end_offset`.
     #[must_use]
-    pub(crate) fn seal(self, end_offset: i64, start_ts: Option<i64>, end_ts: Option<i64>) -> FinishedLogMetadata {
+    pub fn seal(self, end_offset: i64, start_ts: Option<i64>, end_ts: Option<i64>) -> FinishedLogMetadata {
         FinishedLogMetadata {
             name: self.name,
             published: self.published,
@@ -384,7 +392,7 @@ impl LiveLogMetadata {
 
 /// Returns the JSON schema of the columns that the broker adds to every log.
 #[must_use]
-pub(crate) fn system_schema() -> Value {
+pub fn system_schema() -> Value {
     json!({
         "type": "object",
         "properties": {"streamcast_ts": {"type": "integer", "format": "int64"}},
@@ -454,7 +462,7 @@ mod tests {
         assert_eq!(metadata.next_log_name().expect("a name"), "t-v10");
         assert_eq!(metadata.floor(), Some(2));
         metadata.live_log = live(&format!("t-v{}", u64::MAX), 2);
-        assert!(matches!(metadata.next_log_name(), Err(MetadataError::LogNumberOverflow { .. })));
+        assert_eq!(metadata.next_log_name(), None);
     }
 
     #[test]
