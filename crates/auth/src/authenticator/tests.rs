@@ -586,3 +586,26 @@ fn control_without_a_policy_is_for_the_operator_and_opt_in() {
     assert!(allowed(&local, true) && !allowed(&local, false));
     assert!(!local.has_policy() && local.reload().is_ok());
 }
+
+#[test]
+fn changed_policy_is_loaded_once_it_has_stopped_changing() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("policy.toml");
+    std::fs::write(&path, "").unwrap();
+    let sources = AuthPolicyPaths { policy: Some(path.clone()), keys: None };
+    let authenticator = Authenticator::open(&sources, || (), &PanicMonitor::default()).unwrap();
+    let polls = || [(); 3].map(|()| authenticator.reload_if_changed().ok());
+    assert_eq!(polls(), [Some(false); 3]);
+
+    let mut text = String::new();
+    for line in ["[anonymous.grants]\n", "'data.read' = 'r'\n"] {
+        text += line;
+        std::fs::write(&path, &text).unwrap();
+        assert!(!authenticator.reload_if_changed().unwrap(), "the file is still being written");
+    }
+    assert_eq!(polls(), [Some(true), Some(false), Some(false)]);
+
+    std::fs::write(&path, "[anonymous").unwrap();
+    assert_eq!(polls(), [Some(false), None, Some(false)], "an invalid file is reported once");
+    assert!(authenticator.has_reload_failed() && authenticator.overview().unwrap().anonymous.is_some());
+}
