@@ -273,6 +273,11 @@ pub(crate) fn read_limited(path: &Path) -> Result<String, AuthError> {
     Ok(text)
 }
 
+/// Cuts a misplaced `name:password` after the name.
+fn without_password(text: &str) -> String {
+    text.split_once(':').map_or_else(|| text.to_owned(), |(name, _)| format!("{name}:…"))
+}
+
 impl PolicyFile {
     /// Reads and validates a policy file. Relative `jwks_file` paths are resolved against its directory.
     ///
@@ -300,7 +305,12 @@ impl PolicyFile {
         let file: Self = toml::from_str(text).map_err(|error| {
             // Avoid the toml error's `Display`: it quotes the source line, which may contain a password hash.
             let line = error.span().map(|span| text.get(..span.start).unwrap_or_default().matches('\n').count() + 1);
-            line.map_or_else(|| error.message().to_owned(), |line| format!("line {line}: {}", error.message()))
+            let message = error.message();
+            let message = match message.strip_prefix("invalid type: string \"").and_then(|rest| rest.rsplit_once('"')) {
+                Some((value, expected)) => format!("invalid type: string \"{}\"{expected}", without_password(value)),
+                None => message.to_owned(),
+            };
+            line.map_or_else(|| message.clone(), |line| format!("line {line}: {message}"))
         })?;
         file.check()?;
         Ok(file)
@@ -324,7 +334,7 @@ impl PolicyFile {
         }
         let mut names = std::collections::HashSet::new();
         for principal in &self.principals {
-            let named = |detail: String| format!("principal {:?}: {detail}", principal.name);
+            let named = |detail: String| format!("principal {:?}: {detail}", without_password(&principal.name));
             if principal.name.is_empty() || principal.name.contains(':') || principal.name.chars().any(char::is_control)
             {
                 return Err(named("the name must be non-empty, with no colon or control character".to_owned()));
