@@ -53,6 +53,19 @@ class Redaction(AsyncTestCase):
                 (home / "config.toml").write_text(line.format(location))
                 self.assert_refused_without_secret("--config", "config.toml", "--check", cwd=home)
 
+    def test_misplaced_passwords(self):
+        path = Path(self.enterContext(tempfile.TemporaryDirectory())) / "file.toml"
+        for option, text in [
+            ("--config", f"[s3]\nsecret_access_key = {SECRET}"),
+            ("--config", f"[s3]\nsecret_access_key = '{SECRET}"),
+            ("--config", f"s3 = {{ regoin = 'x', secret_access_key = '{SECRET}' }}"),
+            ("--config", f"[auth]\npasswd = '{SECRET}'"),
+            ("--policy", f"principal = ['ann:{SECRET}']"),
+            ("--policy", f"[[principal]]\nname = 'ann:{SECRET}'"),
+        ]:
+            path.write_text(text)
+            self.assert_refused_without_secret(option, path, "--check")
+
 
 class TokenPrincipal(JwtTestCase):
     async def test_audit_log_keeps_a_name_that_resembles_a_url_with_a_password(self):

@@ -33,9 +33,13 @@ impl<'a> ParsedTomlConfig<'a> {
         let text = source.text;
         let root = DeTable::parse(text).map_err(|error| {
             let span = error.span().unwrap_or(text.len()..text.len());
+            let general = source.error(span.clone(), &ConfigErrorKind::TomlSyntax(error.message().to_owned()));
             match unquoted_string(text, span.start) {
-                Some(word) => source.error(word.clone(), &ConfigErrorKind::Unquoted(abbreviate(&text[word]))),
-                None => source.error(span, &ConfigErrorKind::TomlSyntax(error.message().to_owned())),
+                // A line that is not shown may hold a secret.
+                Some(word) if general.excerpt().is_some() => {
+                    source.error(word.clone(), &ConfigErrorKind::Unquoted(abbreviate(&text[word])))
+                }
+                _ => general,
             }
         })?;
         Ok(Self { source, root })

@@ -102,8 +102,7 @@ impl SourceFile<'_> {
         let end = self.text.floor_char_boundary(span.end.min(line_end)).max(start);
         let width = self.text[start..end].trim_end().chars().count().max(1);
         let source_line = &self.text[line_start..line_end];
-        let has_secret = streamcast_proto::redact_secrets(source_line) != source_line;
-        let excerpt = (!has_secret).then(|| excerpt(source_line, line, column, width));
+        let excerpt = (!may_hold_secret(source_line)).then(|| excerpt(source_line, line, column, width));
         let location = ConfigErrorLocation::File { path: self.path.to_owned(), at: Some((line, column)) };
         ConfigError { location, excerpt, ..ConfigError::new(error) }
     }
@@ -114,6 +113,13 @@ impl SourceFile<'_> {
         let start = (line_start + column_bytes.saturating_sub(1)).min(self.text.len());
         self.error(start..start + 1, error)
     }
+}
+
+/// Whether a source line has a secret in a URL, or gives a value to a key that is named like a credential.
+fn may_hold_secret(line: &str) -> bool {
+    let keys = line.rsplit_once('=').map_or("", |(keys, _)| keys).to_lowercase().replace("token_file", "");
+    ["secret", "token", "passw", "access_key"].iter().any(|word| keys.contains(word))
+        || streamcast_proto::redact_secrets(line) != line
 }
 
 /// Maximum width of an excerpt, in characters. Longer lines are cropped around the caret.
