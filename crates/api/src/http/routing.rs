@@ -1,12 +1,13 @@
 //! The decision whether this node or another one serves a request.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use streamcast_proto::{RequestTarget, WebSocketCloseReason};
 use streamcast_sys::{TlsConfigError, tls_client_config};
 use tokio::sync::watch;
+
+use super::forward::{NodeClient, tls_client};
 
 /// Routes the requests of a replicated broker or a relay. Health checks, metrics and the console are never routed.
 pub trait RequestRouter: Send + Sync {
@@ -58,9 +59,9 @@ pub struct Upstream {
     pub trust: Option<UpstreamTrust>,
 }
 
-/// The system's root certificates, plus those of an optional CA file.
+/// A TLS client that trusts the system's root certificates, plus those of an optional CA file.
 #[derive(Debug, Clone)]
-pub struct UpstreamTrust(pub(crate) Arc<rustls::ClientConfig>);
+pub struct UpstreamTrust(pub(crate) NodeClient);
 
 impl UpstreamTrust {
     /// Loads the certificates.
@@ -68,6 +69,6 @@ impl UpstreamTrust {
     /// # Errors
     /// Fails if `ca` is unreadable or contains no certificate.
     pub fn load(ca: Option<&Path>) -> Result<Self, TlsConfigError> {
-        Ok(Self(Arc::new(tls_client_config(ca)?)))
+        Ok(Self(tls_client(tls_client_config(ca)?)))
     }
 }

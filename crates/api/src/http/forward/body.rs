@@ -11,7 +11,6 @@ use futures_util::future::BoxFuture;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
-use super::connect::ConnectionTask;
 use super::error::ForwardError;
 use super::proxy::ForwardPermit;
 use crate::http::connection::activity::ConnectionTimeoutTracker;
@@ -23,7 +22,7 @@ pub(super) const DISCONNECT_CHECK_DELAY: Duration = Duration::from_secs(5);
 /// A response body that holds its connection open, and fails when `ended` resolves.
 pub(super) struct ForwardedBody {
     body: Incoming,
-    _connection: (ConnectionTask, ForwardPermit),
+    _permit: ForwardPermit,
     ended: Option<BoxFuture<'static, ()>>,
     activity: Option<Arc<ConnectionTimeoutTracker>>,
     idle: Interval,
@@ -34,7 +33,7 @@ pub(super) struct ForwardedBody {
 impl ForwardedBody {
     pub(super) fn new(
         body: Incoming,
-        connection: (ConnectionTask, ForwardPermit),
+        permit: ForwardPermit,
         ended: BoxFuture<'static, ()>,
         activity: Option<Arc<ConnectionTimeoutTracker>>,
         is_event_stream: bool,
@@ -42,7 +41,7 @@ impl ForwardedBody {
         let mut idle = interval_at((Instant::now() + DISCONNECT_CHECK_DELAY).into(), DISCONNECT_CHECK_DELAY);
         idle.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (ended, is_between_events) = (Some(ended), is_event_stream);
-        Self { body, _connection: connection, ended, activity, idle, is_event_stream, is_between_events }
+        Self { body, _permit: permit, ended, activity, idle, is_event_stream, is_between_events }
     }
 }
 

@@ -1,27 +1,27 @@
-//! Opens HTTP/1.1 connections to other nodes, with or without TLS.
+//! Pooled HTTP/1.1 clients for other nodes, with or without TLS.
 
 use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use axum::body::Body;
+use axum::BoxError;
 use axum::http::Uri;
 use axum::http::uri::Scheme;
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
-use rustls::pki_types::ServerName;
+use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::{ClientConfig, ServerConfig};
-use socket2::{SockRef, TcpKeepalive};
 use streamcast_session::ReloadableTlsConfig;
 use streamcast_streams::try_spawn_blocking;
 use streamcast_sys::{LogRateLimiter, tls_client_config};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::task::AbortHandle;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
+use tower::util::BoxCloneSyncService;
+use tower::{ServiceExt as _, service_fn};
 
+use super::upload::SharedRequestBody;
 use crate::http::routing::UpstreamTrust;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,26 +36,65 @@ const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which a node that failed is tried after the others.
 const FAILURE_MEMORY: Duration = Duration::from_secs(60);
 
-/// The task that drives a connection to another node. Dropping it closes the connection, unless that was upgraded.
-pub(super) struct ConnectionTask(AbortHandle);
+/// Time for which an unused connection is kept. It is short, because a request on a connection to a node that has
+/// vanished cannot be repeated on another node.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Drop for ConnectionTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+/// Maximum number of unused connections to one node. They do not count towards the connection limit.
+const MAX_IDLE_CONNECTIONS: usize = 16;
+
+type Connector = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, BoxError>;
+
+/// A client with a connection pool of its own, which its clones share.
+pub(crate) type NodeClient = Client<Connector, SharedRequestBody>;
+
+/// Creates a client for `https` URLs.
+pub(crate) fn tls_client(config: ClientConfig) -> NodeClient {
+    let https = HttpsConnector::from((tcp_connector(), config));
+    pooled_client(Connector::new(service_fn(move |uri: Uri| {
+        let connecting = timeout(CONNECT_TIMEOUT + TLS_HANDSHAKE_TIMEOUT, https.clone().oneshot(uri));
+        async { connecting.await.unwrap_or_else(|elapsed| Err(elapsed.into())) }
+    })))
 }
 
-/// A client configuration, and the server configuration from the same version of the certificate files.
-type CachedTlsConfig = (Option<Arc<ServerConfig>>, Arc<ClientConfig>);
+fn plain_client() -> NodeClient {
+    pooled_client(Connector::new(tcp_connector().map_response(MaybeHttpsStream::Http).map_err(BoxError::from)))
+}
 
-/// Connects to other nodes, and remembers which of them failed recently.
-#[derive(Default)]
+fn pooled_client(connector: Connector) -> NodeClient {
+    Client::builder(TokioExecutor::new())
+        .pool_timer(TokioTimer::new())
+        .pool_idle_timeout(POOL_IDLE_TIMEOUT)
+        .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
+        .build(connector)
+}
+
+fn tcp_connector() -> HttpConnector {
+    let mut connector = HttpConnector::new();
+    connector.enforce_http(false);
+    connector.set_nodelay(true);
+    connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    connector.set_keepalive(Some(KEEPALIVE_INTERVAL));
+    connector.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+    connector.set_tcp_user_timeout(Some(DEAD_PEER_TIMEOUT));
+    connector
+}
+
+/// A TLS client, and the server configuration from the same version of the certificate files.
+type CachedTlsClient = (Option<Arc<ServerConfig>>, NodeClient);
+
+/// Selects the client for another node, and remembers which nodes failed recently.
 pub(super) struct NodeConnector {
-    tls: tokio::sync::Mutex<Option<CachedTlsConfig>>,
+    plain: NodeClient,
+    tls: tokio::sync::Mutex<Option<CachedTlsClient>>,
     failures: Mutex<(HashMap<String, Instant>, LogRateLimiter)>,
 }
 
 impl NodeConnector {
+    pub(super) fn new() -> Self {
+        Self { plain: plain_client(), tls: tokio::sync::Mutex::default(), failures: Mutex::default() }
+    }
+
     /// Moves the URLs that failed recently to the end, with the latest failure last.
     pub(super) fn sort(&self, urls: &mut [String]) {
         let (failures, _) = &mut *self.failures.lock().unwrap_or_else(PoisonError::into_inner);
@@ -72,55 +111,35 @@ impl NodeConnector {
         }
     }
 
-    /// Opens a connection for one request.
-    pub(super) async fn connect(
+    /// Returns the client for a request to `uri`.
+    pub(super) async fn client(
         &self,
-        base: &Uri,
+        uri: &Uri,
         trust: Option<&UpstreamTrust>,
         certificates: Option<&ReloadableTlsConfig>,
-    ) -> io::Result<(SendRequest<Body>, ConnectionTask)> {
-        let is_tls = base.scheme() == Some(&Scheme::HTTPS);
-        let host = base.host().ok_or(io::ErrorKind::InvalidInput)?.trim_matches(['[', ']']);
-        let port = base.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-        let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await??;
-        socket.set_nodelay(true)?;
-        let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL);
-        SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
-        SockRef::from(&socket).set_tcp_user_timeout(Some(DEAD_PEER_TIMEOUT))?;
-        if !is_tls {
-            return start_http(Box::new(socket)).await;
+    ) -> io::Result<NodeClient> {
+        match trust {
+            _ if uri.scheme() != Some(&Scheme::HTTPS) => Ok(self.plain.clone()),
+            Some(trust) => Ok(trust.0.clone()),
+            None => self.group_tls_client(certificates).await,
         }
-        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let connector = TlsConnector::from(match trust {
-            Some(trust) => Arc::clone(&trust.0),
-            None => self.tls_config(certificates).await?,
-        });
-        start_http(Box::new(timeout(TLS_HANDSHAKE_TIMEOUT, connector.connect(name, socket)).await??)).await
     }
 
-    /// Returns the TLS client configuration, which is loaded at first use and after the certificates were reloaded.
-    async fn tls_config(&self, certificates: Option<&ReloadableTlsConfig>) -> io::Result<Arc<ClientConfig>> {
-        let (mut cached, server) = (self.tls.lock().await, certificates.map(ReloadableTlsConfig::current));
-        let is_current =
-            |(known, _): &&CachedTlsConfig| known.as_ref().map(Arc::as_ptr) == server.as_ref().map(Arc::as_ptr);
-        if let Some((_, config)) = cached.as_ref().filter(is_current) {
-            return Ok(Arc::clone(config));
+    /// Returns the TLS client for this node's group, which is created at first use and after the certificates were
+    /// reloaded.
+    async fn group_tls_client(&self, certificates: Option<&ReloadableTlsConfig>) -> io::Result<NodeClient> {
+        let mut cached = self.tls.lock().await;
+        let server = certificates.map(ReloadableTlsConfig::current);
+        if let Some((known, client)) = &*cached
+            && known.as_ref().map(Arc::as_ptr) == server.as_ref().map(Arc::as_ptr)
+        {
+            return Ok(client.clone());
         }
         let certificates = certificates.cloned();
         let load = move || certificates.map_or_else(|| tls_client_config(None), |it| it.load_client_config());
         let loading = try_spawn_blocking(load).ok_or(io::ErrorKind::ResourceBusy)?;
-        let config = Arc::new(loading.await?.map_err(io::Error::other)?);
-        *cached = Some((server, Arc::clone(&config)));
-        Ok(config)
+        let client = tls_client(loading.await?.map_err(io::Error::other)?);
+        *cached = Some((server, client.clone()));
+        Ok(client)
     }
-}
-
-trait Transport: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Transport for T {}
-
-async fn start_http(socket: Box<dyn Transport>) -> io::Result<(SendRequest<Body>, ConnectionTask)> {
-    let (sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(io::Error::other)?;
-    // A connection error is reported through the response or its body.
-    Ok((sender, ConnectionTask(tokio::spawn(connection.with_upgrades()).abort_handle())))
 }

@@ -13,10 +13,12 @@ mod error;
 mod proxy;
 mod revocation;
 mod tunnel;
+mod upload;
 
 #[cfg(test)]
 mod tests;
 
 pub(crate) use client::accept_forwarded;
+pub(crate) use connect::{NodeClient, tls_client};
 pub(crate) use error::ForwardError;
 pub(crate) use proxy::Forwarder;

@@ -1,4 +1,4 @@
-//! The reverse proxy. Each forwarded request has its own connection to the other node.
+//! The reverse proxy.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -6,14 +6,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::body::Body;
-use axum::http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HOST, TRANSFER_ENCODING, UPGRADE};
+use axum::http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, TRANSFER_ENCODING, UPGRADE};
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
-use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, select};
-use http_body_util::BodyExt as _;
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::SendRequest;
 use hyper::upgrade::OnUpgrade;
+use hyper_util::client::legacy::connect::capture_connection;
 use hyper_util::rt::TokioIo;
 use prometheus::core::Collector as _;
 use prometheus::proto::MetricFamily;
@@ -24,10 +23,11 @@ use tokio::time::{sleep, timeout};
 
 use super::body::{DISCONNECT_CHECK_DELAY, ForwardedBody};
 use super::client::OriginalClient;
-use super::connect::{ConnectionTask, NodeConnector};
+use super::connect::NodeConnector;
 use super::error::ForwardError;
 use super::revocation::EdgeAuthorization;
 use super::tunnel;
+use super::upload::SharedRequestBody;
 use crate::http::connection::LongLivedResponseMarker;
 use crate::http::connection::activity::ConnectionTimeoutTracker;
 use crate::http::connection::upgrade::is_websocket_upgrade;
@@ -50,7 +50,7 @@ const STOP_POLL: Duration = Duration::from_millis(2);
 const HOP_BY_HOP_HEADERS: [&str; 7] =
     ["connection", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"];
 
-/// Forwards requests to other nodes. Each connection to one counts towards the connection limit.
+/// Forwards requests to other nodes. Each connection in use counts towards the connection limit.
 pub(crate) struct Forwarder {
     /// Number of open tunnels.
     tunnels: AtomicUsize,
@@ -91,12 +91,10 @@ struct CandidateUrls {
     trust: Option<UpstreamTrust>,
 }
 
-/// An open connection, and the head of the request to send on it.
-struct NodeConnection {
+/// A request that has been given to a connection to the node at `url`.
+struct SentRequest {
     url: String,
-    head: Request<()>,
-    sender: SendRequest<Body>,
-    task: ConnectionTask,
+    response: BoxFuture<'static, Result<Response<Incoming>, String>>,
 }
 
 impl Forwarder {
@@ -108,7 +106,7 @@ impl Forwarder {
         }
         Ok(Arc::new(Self {
             tunnels: AtomicUsize::new(0),
-            connector: NodeConnector::default(),
+            connector: NodeConnector::new(),
             open: IntGauge::new("streamcast_forward_connections", "Requests and WebSockets being forwarded.")?,
             forwarded_total: IntCounter::new("streamcast_forward_total", "Requests and WebSockets forwarded.")?,
             refused_total,
@@ -161,7 +159,9 @@ impl Forwarder {
         parts.version = Version::HTTP_11;
         parts.headers.remove(EXPECT);
         remove_hop_by_hop_headers(&mut parts.headers);
-        set_connection_headers(&mut parts.headers, is_upgrade);
+        if is_upgrade {
+            set_upgrade_headers(&mut parts.headers);
+        }
         let mut head = Request::from_parts(parts, ());
         client.write_headers(&mut head, app.settings.authenticator.group_secret(), SystemTime::now());
         let revoked = match extensions.remove::<EdgeAuthorization>() {
@@ -180,22 +180,43 @@ impl Forwarder {
         self.open_tunnel(&app.settings, outgoing, client).await
     }
 
-    /// Connects to the first of `urls` that accepts.
-    async fn connect(
+    /// Sends the request to the first of `urls` that has a pooled connection or accepts a new one.
+    async fn send(
         &self,
         settings: &HttpSettings,
         head: &Request<()>,
+        body: &SharedRequestBody,
         CandidateUrls { remaining, trust }: &mut CandidateUrls,
-    ) -> Result<NodeConnection, ForwardError> {
+    ) -> Result<SentRequest, ForwardError> {
         for url in remaining {
-            let Some((base, head)) = address_request(head.clone(), &url, settings) else {
+            let Some(uri) = target_uri(head.uri(), &url, settings) else {
                 self.connector.record_failure(&url, &"invalid URL");
                 continue;
             };
-            match self.connector.connect(&base, trust.as_ref(), settings.certificates.as_ref()).await {
-                Ok((sender, task)) => return Ok(NodeConnection { url, head, sender, task }),
-                Err(error) => self.connector.record_failure(&url, &error),
-            }
+            let client = match self.connector.client(&uri, trust.as_ref(), settings.certificates.as_ref()).await {
+                Ok(client) => client,
+                Err(error) => {
+                    self.connector.record_failure(&url, &error);
+                    continue;
+                }
+            };
+            // Within a group the client's `Host` is kept, because the receiver compares it with `Origin`.
+            let mut request = head.clone().map(|()| body.clone());
+            *request.uri_mut() = uri;
+            let mut connection = capture_connection(&mut request);
+            let mut response = client.request(request);
+            let response = tokio::select! {
+                biased;
+                result = &mut response => match result {
+                    Err(error) if error.is_connect() => {
+                        self.connector.record_failure(&url, &root_cause(&error));
+                        continue;
+                    }
+                    result => std::future::ready(result).boxed(),
+                },
+                () = connection.wait_for_connection_metadata().map(drop) => response.boxed(),
+            };
+            return Ok(SentRequest { url, response: response.map_err(|error| root_cause(&error)).boxed() });
         }
         Err(ForwardError::Unreachable)
     }
@@ -208,27 +229,21 @@ impl Forwarder {
         body: Body,
         activity: Option<Arc<ConnectionTimeoutTracker>>,
     ) -> Result<Response<Body>, ForwardError> {
-        let NodeConnection { url, head: addressed, mut sender, task } = tokio::select! {
+        let body = SharedRequestBody::new(body);
+        let SentRequest { url, response } = tokio::select! {
             biased;
-            connection = self.connect(settings, &head, &mut urls) => connection?,
+            sent = self.send(settings, &head, &body, &mut urls) => sent?,
             () = &mut ended => return Err(ForwardError::NoLeader),
         };
         self.forwarded_total.inc();
         let mut ended = ended.then(|()| sleep(RESPONSE_GRACE)).boxed();
-        // The connection drops the body, and with it the second reference, when it has read all of it.
-        let uploading = Arc::new(());
-        let reference = Arc::clone(&uploading);
-        let body = Body::new(body.map_err(move |error| {
-            let _captured = &reference;
-            error
-        }));
         let response = tokio::select! {
             biased;
-            response = sender.send_request(addressed.map(|()| body)) => response.map_err(|error| error.to_string()),
+            response = response => response,
             () = &mut ended => Err("interrupted".to_owned()),
             () = response_timeout(settings, &head, activity.as_deref()) => Err("timed out".to_owned()),
         };
-        let is_uploading = Arc::strong_count(&uploading) > 1;
+        let is_uploading = body.is_uploading();
         if let Some(activity) = activity.as_ref().filter(|_| is_uploading) {
             activity.set_unread_input();
         }
@@ -249,7 +264,7 @@ impl Forwarder {
             response.extensions_mut().insert(LongLivedResponseMarker);
         }
         let ended = select(ended, revoked).map(drop).boxed();
-        Ok(response.map(|body| Body::new(ForwardedBody::new(body, (task, permit), ended, activity, is_event_stream))))
+        Ok(response.map(|body| Body::new(ForwardedBody::new(body, permit, ended, activity, is_event_stream))))
     }
 
     /// Forwards a WebSocket upgrade. It stores nothing until the client sends a frame, so it can be repeated elsewhere.
@@ -260,17 +275,17 @@ impl Forwarder {
         client: OnUpgrade,
     ) -> Result<Response<Body>, ForwardError> {
         let attempts = async {
+            let body = SharedRequestBody::new(Body::empty());
             loop {
-                let NodeConnection { url, head, mut sender, task } = self.connect(settings, &head, &mut urls).await?;
-                let response = sender.send_request(head.map(|()| Body::empty()));
+                let SentRequest { url, response } = self.send(settings, &head, &body, &mut urls).await?;
                 match timeout(settings.limits.forward_upgrade_timeout, response).await {
-                    Ok(Ok(response)) => return Ok((url, response, task)),
+                    Ok(Ok(response)) => return Ok((url, response)),
                     Ok(Err(error)) => self.connector.record_failure(&url, &error),
                     Err(elapsed) => self.connector.record_failure(&url, &elapsed),
                 }
             }
         };
-        let (url, mut response, task) = tokio::select! {
+        let (url, mut response) = tokio::select! {
             biased;
             () = &mut ended => return Err(ForwardError::NoLeader),
             answered = attempts => answered?,
@@ -279,10 +294,10 @@ impl Forwarder {
         let upstream = hyper::upgrade::on(&mut response);
         prepare_response(&mut response);
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Ok(response.map(|body| Body::new(ForwardedBody::new(body, (task, permit), ended, None, false))));
+            return Ok(response.map(|body| Body::new(ForwardedBody::new(body, permit, ended, None, false))));
         }
         let upstream = upstream.await.map_err(|_| ForwardError::Unreachable)?;
-        set_connection_headers(response.headers_mut(), true);
+        set_upgrade_headers(response.headers_mut());
         self.tunnels.fetch_add(1, Relaxed);
         let forwarder = Arc::clone(self);
         tokio::spawn(async move {
@@ -303,17 +318,19 @@ impl Forwarder {
     }
 }
 
-/// Parses the base URL `url`, and puts its path in front of the request's. Without one, this node's own prefix applies.
-fn address_request(mut head: Request<()>, url: &str, settings: &HttpSettings) -> Option<(Uri, Request<()>)> {
+/// Appends `target` to the base URL `url`. If that has no path, this node's own prefix applies.
+fn target_uri(target: &Uri, url: &str, settings: &HttpSettings) -> Option<Uri> {
     let base: Uri = url.parse().ok()?;
     let prefix = match base.path().trim_end_matches('/') {
         "" => settings.host.path_prefix.as_deref().unwrap_or_default(),
         path => path,
     };
-    *head.uri_mut() = format!("{prefix}{}", head.uri().path_and_query()?).parse().ok()?;
-    // Within a group the client's `Host` is kept, because the receiver compares it with `Origin`.
-    head.headers_mut().entry(HOST).or_insert(base.authority()?.as_str().parse().ok()?);
-    Some((base, head))
+    format!("{}://{}{prefix}{}", base.scheme()?, base.authority()?, target.path_and_query()?).parse().ok()
+}
+
+/// Returns the innermost cause of a client error, whose own message names only the failed step.
+fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
+    std::iter::successors(Some(error), |error| error.source()).last().map(ToString::to_string).unwrap_or_default()
 }
 
 /// Resolves shortly before the client's connection would time out. The admin socket and SQL queries have no timeout
@@ -347,9 +364,7 @@ fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
     }
 }
 
-fn set_connection_headers(headers: &mut HeaderMap, is_upgrade: bool) {
-    headers.insert(CONNECTION, HeaderValue::from_static(if is_upgrade { "Upgrade" } else { "close" }));
-    if is_upgrade {
-        headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    }
+fn set_upgrade_headers(headers: &mut HeaderMap) {
+    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
 }

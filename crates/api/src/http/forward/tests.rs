@@ -179,6 +179,28 @@ fn bodies_stream_both_ways_and_an_event_stream_ends_with_the_term() {
 }
 
 #[test]
+fn connection_is_reused_until_the_other_node_closes_it() {
+    let (follower, (listener, url)) = (Node::start("follower", |_| {}), listen());
+    let _leading = follower.follow(&[url]);
+    let mut client = connect(&follower.server);
+    for _ in 0..2 {
+        let mut leader = None;
+        for _ in 0..3 {
+            client
+                .write_all(b"POST /v1/streams/r/entries HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\nrow")
+                .unwrap();
+            let leader = leader.get_or_insert_with(|| accept(&listener));
+            read_until(leader, "row");
+            leader.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").unwrap();
+            assert_eq!(read_response(&mut client).1, "ok");
+        }
+        let mut leader = leader.unwrap();
+        leader.shutdown(std::net::Shutdown::Write).unwrap();
+        assert_eq!(leader.read(&mut [0]).unwrap(), 0);
+    }
+}
+
+#[test]
 fn interrupted_response_does_not_look_complete() {
     let (follower, (listener, url)) = (Node::start("follower", |_| {}), listen());
     let leading = follower.follow(&[url]);
