@@ -8,7 +8,6 @@ mod sample;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamcast_proto::CONSOLE_STREAM;
 use streamcast_sys::BrokerTelemetry;
 use tokio::runtime::Handle;
 use tokio::time::MissedTickBehavior;

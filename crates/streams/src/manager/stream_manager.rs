@@ -78,7 +78,8 @@ pub struct StreamManager {
     jobs: JobSender,
     inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
     pub(super) node: Arc<Watched<NodeStatus>>,
-    pub(crate) telemetry: Arc<BrokerTelemetry>,
+    /// State and metrics of the broker process.
+    pub telemetry: Arc<BrokerTelemetry>,
     pub(crate) readers: ReaderPoolHandle,
     lake: Arc<TableMaintenanceService>,
     /// Number of streams started in this process.
