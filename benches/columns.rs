@@ -9,10 +9,11 @@ use std::hint::black_box;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use streamcast_columnar::{IngestOptions, TableLayout};
 use streamcast_proto::{PublishFrameFormat, PublishFrameParser, Schema};
 use streamcast_table::{
-    BulkLoadFileReader, BulkLoadPrefetcher, DataFile, FileNameFormat, IngestError, IngestOptions, IngestWriter,
-    InputFile, JsonToParquetWriter, ParquetRowReader, ParquetSource, ParquetWriteOptions, TableLayout, merge_files,
+    BulkLoadFileReader, BulkLoadPrefetcher, DataFile, FileNameFormat, IngestError, IngestWriter, InputFile,
+    JsonToParquetWriter, ParquetRowReader, ParquetSource, ParquetWriteOptions, merge_files,
 };
 
 const TRADES: &str = r#"{"type":"object","properties":{"event_ts":{"type":"integer"},"symbol":{"type":"string"},

@@ -47,6 +47,7 @@ pub use broker::{
 pub use cli::{COMMAND_GROUPS, CliExitCode, EXIT_CODES, command as cli_command, main as run_cli};
 pub use streamcast_api::{Authorization, SqlError, axum};
 pub use streamcast_auth::AuthAction;
+pub use streamcast_columnar::IngestOptions;
 pub use streamcast_config::{
     AuthConfig, BrokerConfig, ConfigError, ConfigFile, ConfigKey, ConfigValueError, CpuAffinityOptions, DiskConfig,
     EXAMPLE_CONFIG, IoBackend, KeepaliveConfig, KernelTlsMode, LogLevel, LoggingConfig, MemoryConfig, QueryConfig,
@@ -56,4 +57,3 @@ pub use streamcast_config::{
 };
 pub use streamcast_streams::{AdminError, AdminErrorKind, ServiceError};
 pub use streamcast_sys::AccountingAllocator;
-pub use streamcast_table::IngestOptions;

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use serde_json::Value;
-use streamcast_table::{IngestFormat, IngestOptions, InputFile, infer_schema};
+use streamcast_columnar::{IngestFormat, IngestOptions};
+use streamcast_table::{InputFile, infer_schema};
 
 use super::admin::check_new_schema;
 use super::exit::CliResult;

@@ -90,7 +90,7 @@ pub(crate) fn exit_on_signals_as_pid_1() {
 pub(crate) fn silence_caught_decode_panics() {
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        if !streamcast_table::is_catching_decode_panics() {
+        if !streamcast_columnar::is_catching_decode_panics() {
             default_hook(panic);
         }
     }));

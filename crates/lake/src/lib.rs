@@ -35,7 +35,8 @@
 //! use streamcast_journal::{JournalSettings, open_journal};
 //! use streamcast_lake::{BulkLoadRequest, MaintenanceRuntimeSettings, OfflineDataRoot};
 //! use streamcast_proto::{Schema, DurableStreamSpec};
-//! use streamcast_table::{IngestOptions, InputFile};
+//! use streamcast_columnar::IngestOptions;
+//! use streamcast_table::InputFile;
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let dir = tempfile::tempdir()?;

@@ -8,12 +8,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
+use streamcast_columnar::ArrowRowFormat;
 use streamcast_proto::{
     CompiledFilter, ConflationKey, FilterIndex, FrameProjector, RowProjection, WebSocketCloseReason, WireFormat,
 };
 use streamcast_shards::{ConnId, FeedId, LaggingSubscriber, MemoryUsageGuard, SubscriberBacklogLimits};
 use streamcast_sys::MemoryConsumer;
-use streamcast_table::ArrowRowFormat;
 
 use self::dispatch::FilteredFeedUsage;
 use crate::app::{ConnectionSession, PubSubShardEngine};

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
+use streamcast_columnar::{
+    ArrowRowEncoder, ArrowRowFormat, ColumnarError, MAX_ARROW_MESSAGE_BYTES, first_offset_in_message,
+};
 use streamcast_journal::{PageEncodeError, PageEncoder, StoredRow};
 use streamcast_proto::{
     DiagnosticDisplayExt as _, OPCODE_BINARY, OPCODE_TEXT, RowFrameEncoder, RowProjection, RowProjector,
     WebSocketCloseReason, WireFormat, frame_opcode, frame_payload, iter_frames, offset_of_frame, parse_target,
     push_close_frame, push_frame, row_of_frame, timestamp_of_frame,
-};
-use streamcast_table::{
-    ArrowRowEncoder, ArrowRowFormat, MAX_ARROW_MESSAGE_BYTES, ParquetCodecError, first_offset_in_message,
 };
 
 use crate::console_view::ConsoleView;
@@ -107,7 +107,7 @@ impl ServedStream {
     ///
     /// # Errors
     /// Fails if a table could not have these columns.
-    pub fn arrow_format(&self, projection: Option<&RowProjection>) -> Result<ArrowRowFormat, ParquetCodecError> {
+    pub fn arrow_format(&self, projection: Option<&RowProjection>) -> Result<ArrowRowFormat, ColumnarError> {
         let format = ArrowRowFormat::new(self.schema.as_ref(), projection)?.with_floor(self.floor);
         Ok(if self.durable() { format } else { format.without_offsets() })
     }
@@ -130,7 +130,7 @@ pub(crate) fn first_offset(frames: &[u8]) -> Option<i64> {
 /// Encodes rows as binary frames that each hold an Arrow IPC stream.
 struct ArrowFrameEncoder {
     rows: ArrowRowEncoder,
-    failure: Option<ParquetCodecError>,
+    failure: Option<ColumnarError>,
 }
 
 impl ArrowFrameEncoder {
@@ -149,7 +149,7 @@ impl ArrowFrameEncoder {
     }
 
     /// Appends the frames of all collected rows.
-    fn finish(&mut self, frames: &mut Vec<u8>) -> Result<(), ParquetCodecError> {
+    fn finish(&mut self, frames: &mut Vec<u8>) -> Result<(), ColumnarError> {
         self.failure.take().map_or(Ok(()), Err)?;
         self.rows.flush_messages(|message| push_frame(frames, OPCODE_BINARY, message))
     }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use streamcast_auth::{Quota, QuotaAccount};
+use streamcast_columnar::ArrowRowFormat;
 use streamcast_journal::{AppendOutcome, AppendRequest, FrameRefusal, PublishFrames, WriterJob};
 use streamcast_proto::{
     BorrowedGreetingFrame, DIGEST_RUN_ID, MemberOrder, OPCODE_TEXT, PublishFrame, PublishFrameError,
@@ -16,7 +17,6 @@ use streamcast_proto::{
 };
 use streamcast_shards::ConnId;
 use streamcast_sys::now_us;
-use streamcast_table::ArrowRowFormat;
 
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine, text_frame};
 use crate::greeting::EncodedGreeting;

@@ -5,10 +5,9 @@
 //!
 //! | Task | Entry points |
 //! |---|---|
-//! | Map a stream schema to columns | [`TableLayout`] |
+//! | Store and parse the columns of a log | [`StoredLayout`] |
 //! | Write, read and compact Parquet files | [`JsonToParquetWriter`], [`ParquetRowReader`], [`merge_files`] |
 //! | Load CSV, NDJSON, Parquet and Arrow files | [`BulkLoadFileReader`], [`IngestWriter`], [`infer_schema`] |
-//! | Exchange Arrow IPC with clients | [`ArrowRowFormat`], [`ArrowRowEncoder`], [`PublishedArrowRows`] |
 //! | Parse and write the stream metadata | [`StreamMetadata`], [`OffsetHolesFile`] |
 //! | Commit files and expire snapshots | [`IcebergTable`] |
 //!
@@ -22,7 +21,7 @@
 //!   retried after a crash or a lost response, and is rejected if its [`OwnerFencingToken`] is of an earlier epoch.
 //! - Corrupt files produce errors: declared lengths are checked before decoding, and decoder panics are caught.
 //!
-//! Within the workspace, this crate depends only on `streamcast-proto`, `-sys` and `-store`.
+//! Within the workspace, this crate depends only on `streamcast-proto`, `-sys`, `-columnar` and `-store`.
 //!
 //! # Example
 //!
@@ -30,7 +29,8 @@
 //!
 //! ```
 //! use streamcast_proto::Schema;
-//! use streamcast_table::{FileNameFormat, ParquetRowReader, ParquetSource, ParquetWriteOptions, JsonToParquetWriter, TableLayout};
+//! use streamcast_columnar::TableLayout;
+//! use streamcast_table::{FileNameFormat, ParquetRowReader, ParquetSource, ParquetWriteOptions, JsonToParquetWriter};
 //!
 //! let directory = tempfile::tempdir()?;
 //! let schema = r#"{"type": "object", "properties": {"id": {"type": "integer"}}, "required": ["id"]}"#;
@@ -55,14 +55,12 @@ mod iceberg_table;
 mod ingest;
 mod metadata;
 mod owner;
-mod panic_guard;
 
 pub use codec::{
-    ArrowRowEncoder, ArrowRowFormat, ArrowStreamEncoder, FileNameFormat, JsonToParquetWriter, LogColumnStats,
-    LogStatistics, MAX_ARROW_MESSAGE_BYTES, MAX_TABLE_NESTING, ParquetCodecError, ParquetRow, ParquetRowReader,
-    ParquetRowRemovalResult, ParquetSource, ParquetWriteOptions, RangeReader, RecordBatchBuilder, RowGroupLayout,
-    SequentialReader, StagedParquetFile, StatisticValue, TEMP_FILE_SUFFIX, TableLayout, first_offset_after,
-    first_offset_in_message, log_statistics, merge_files, read_arrow_bytes, read_data_file, read_manifest_parquet,
+    FileNameFormat, JsonToParquetWriter, LogColumnStats, LogStatistics, ParquetCodecError, ParquetRow,
+    ParquetRowReader, ParquetRowRemovalResult, ParquetSource, ParquetWriteOptions, RangeReader, RowGroupLayout,
+    SequentialReader, StagedParquetFile, StatisticValue, StoredLayout, TEMP_FILE_SUFFIX, TableFileNames,
+    first_offset_after, log_statistics, merge_files, read_arrow_bytes, read_data_file, read_manifest_parquet,
     read_offset_ranges, read_parquet_metadata, rewrite_without_rows, write_manifest_parquet,
 };
 pub use data_file::{ColumnStats, DataFile, UNKNOWN_TIMESTAMPS, first_missing_offsets, first_offset_outside};
@@ -72,8 +70,7 @@ pub use iceberg_table::{
     delete_table, finish_table_deletion,
 };
 pub use ingest::{
-    BulkLoadFileReader, BulkLoadPrefetcher, BulkLoadRowBatch, IngestError, IngestFormat, IngestOptions, IngestTimeZone,
-    IngestWarnings, IngestWriter, InputFile, InputFileError, PublishedArrowRows, infer_schema, infer_text_schema,
+    BulkLoadFileReader, BulkLoadPrefetcher, IngestError, IngestWriter, InputFile, infer_schema, infer_text_schema,
 };
 pub use metadata::holes::OffsetHolesFile;
 pub use metadata::model::{
@@ -81,4 +78,3 @@ pub use metadata::model::{
     StreamMetadata, log_number, system_schema,
 };
 pub use owner::{GroupLeadership, OwnerFencingToken};
-pub use panic_guard::is_catching_decode_panics;

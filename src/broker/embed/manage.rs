@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamcast_columnar::{IngestOptions, TableLayout};
 use streamcast_lake::LifecycleError;
 use streamcast_proto::{RetentionUpdate, Schema};
 use streamcast_streams::{
     AlterArgs, HttpBatchApiBackend, MigrateArgs, ServiceError, StreamRef, check_ndjson_rows, lifecycle_error,
 };
-use streamcast_table::{BulkLoadFileReader, IngestOptions, InputFile, TableLayout};
+use streamcast_table::{BulkLoadFileReader, InputFile};
 
 use super::error::StreamError;
 use super::handle::BrokerServices;

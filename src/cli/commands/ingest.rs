@@ -11,10 +11,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use indicatif::ProgressBar;
+use streamcast_columnar::{IngestOptions, IngestTimeZone};
 use streamcast_lake::BulkLoadRequest;
 use streamcast_proto::EpochUnit;
 use streamcast_streams::AppendedRows;
-use streamcast_table::{IngestOptions, IngestTimeZone};
 
 use crate::cli::admin::{AdminArgs, AdminTarget};
 use crate::cli::data_file::{DataFileArgs, open_data_file, print_warnings};

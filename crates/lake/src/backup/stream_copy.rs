@@ -14,13 +14,14 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use streamcast_columnar::TableLayout;
 use streamcast_journal::{JournalRowReader, PublisherState};
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
 use streamcast_store::{StoreError, local_uri};
 use streamcast_sys::{failpoint, now_us, remove_durable};
 use streamcast_table::{
     DataFile, FileNameFormat, IcebergTable, JsonToParquetWriter, LiveLogMetadata, OffsetHolesFile, ParquetSource,
-    ParquetWriteOptions, StreamMetadata, TableLayout, read_offset_ranges, rewrite_without_rows,
+    ParquetWriteOptions, StreamMetadata, read_offset_ranges, rewrite_without_rows,
 };
 
 use super::error::BackupError;

@@ -3,9 +3,10 @@
 use std::ops::Range;
 use std::path::Path;
 
+use streamcast_columnar::TableLayout;
 use streamcast_sys::throttle;
 use streamcast_table::{
-    DataFile, LiveLogMetadata, ParquetCodecError, ParquetRowReader, ParquetSource, TableLayout, first_missing_offsets,
+    DataFile, LiveLogMetadata, ParquetCodecError, ParquetRowReader, ParquetSource, first_missing_offsets,
     read_data_file,
 };
 

@@ -6,11 +6,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 
+use streamcast_columnar::{BulkLoadRowBatch, IngestOptions, TableLayout};
 use streamcast_store::ObjectStoreClient;
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
-    BulkLoadFileReader, BulkLoadPrefetcher, BulkLoadRowBatch, FileNameFormat, IngestOptions, IngestWriter, InputFile,
-    LiveLogMetadata, ParquetCodecError, ParquetWriteOptions, TableLayout,
+    BulkLoadFileReader, BulkLoadPrefetcher, FileNameFormat, IngestWriter, InputFile, LiveLogMetadata,
+    ParquetCodecError, ParquetWriteOptions,
 };
 
 use super::error::LifecycleError;

@@ -29,9 +29,10 @@ mod tests {
     use std::time::Duration;
 
     use futures_util::FutureExt as _;
+    use streamcast_columnar::TableLayout;
     use streamcast_proto::Schema;
     use streamcast_store::{S3Config, S3Secret, StoreConfig};
-    use streamcast_table::{TableLayout, first_offset_after};
+    use streamcast_table::first_offset_after;
     use tokio::net::TcpListener;
     use tokio::runtime::Builder;
     use tokio::time::timeout;

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use streamcast_columnar::TableLayout;
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
 use streamcast_store::{ObjectStoreClient, StoreError};
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
-    DataFile, IcebergTable, LiveLogMetadata, LogRetirementMarker, LogStatistics, OwnerFencingToken, StreamMetadata,
-    TableLayout, TableSpec, UNKNOWN_TIMESTAMPS, log_statistics, read_manifest_parquet, write_manifest_parquet,
+    DataFile, IcebergTable, LiveLogMetadata, LogRetirementMarker, LogStatistics, OwnerFencingToken, StoredLayout as _,
+    StreamMetadata, TableSpec, UNKNOWN_TIMESTAMPS, log_statistics, read_manifest_parquet, write_manifest_parquet,
 };
 
 use super::context::{DataRootStorageHandles, StreamLifecycleDependencies};

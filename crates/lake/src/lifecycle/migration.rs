@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
+use streamcast_columnar::TableLayout;
 use streamcast_proto::Schema;
 use streamcast_sys::{failpoint, now_us};
-use streamcast_table::{IcebergTable, StreamMetadata, TableLayout};
+use streamcast_table::{IcebergTable, StreamMetadata};
 
 use super::context::StreamLifecycleDependencies;
 use super::error::LifecycleError;

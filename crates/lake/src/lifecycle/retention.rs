@@ -8,11 +8,12 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
+use streamcast_columnar::TableLayout;
 use streamcast_proto::{RetentionPolicy, RetentionUpdate};
 use streamcast_sys::{failpoint, now_us, release_disk_reserve, remove_durable, should_log_blocker};
 use streamcast_table::{
     CommitOptions, ExpiredLogAwaitingDeletion, FinishedLogMetadata, IcebergTable, PendingRetentionDeletion,
-    StreamMetadata, TableLayout, delete_table,
+    StoredLayout as _, StreamMetadata, delete_table,
 };
 
 use super::conflict_retry::retry_on_conflict;

@@ -1,8 +1,9 @@
 //! Finds the retention floor: the first offset that the age limit or the size limit keeps.
 
+use streamcast_columnar::TableLayout;
 use streamcast_store::ObjectStoreClient;
 use streamcast_table::{
-    DataFile, FinishedLogMetadata, IcebergTable, LiveLogMetadata, StreamMetadata, TableLayout, first_offset_after,
+    DataFile, FinishedLogMetadata, IcebergTable, LiveLogMetadata, StreamMetadata, first_offset_after,
 };
 
 use super::context::DataRootStorageHandles;

@@ -6,12 +6,11 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use serde_json::{Value, json};
+use streamcast_columnar::IngestOptions;
 use streamcast_journal::{Command, JournalAccess as _, JournalError, JournalSettings, open_journal};
 use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata, Schema};
 use streamcast_sys::now_us;
-use streamcast_table::{
-    IcebergTable, IngestOptions, InputFile, PendingRetentionDeletion, StreamMetadata, UNKNOWN_TIMESTAMPS,
-};
+use streamcast_table::{IcebergTable, InputFile, PendingRetentionDeletion, StreamMetadata, UNKNOWN_TIMESTAMPS};
 
 use super::bulk_load::BulkLoadError;
 use super::reconciliation::reconcile_journal;

@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 
 use arrow::array::AsArray as _;
 use arrow::datatypes::Int64Type;
+use streamcast_columnar::TableLayout;
 use streamcast_journal::{ArchiveReadError, RowArchive, RowVisitor, UnreadableRows};
 use streamcast_proto::{ColumnHistory, DiagnosticDisplayExt as _, split_s3_uri};
-use streamcast_table::{ParquetCodecError, ParquetRowReader, TableLayout};
+use streamcast_table::{ParquetCodecError, ParquetRowReader};
 use tokio::runtime::Handle;
 
 use super::context::SharedMaintenanceResources;

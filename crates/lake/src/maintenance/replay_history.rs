@@ -7,9 +7,10 @@ use std::cell::LazyCell;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use serde_json::Value;
+use streamcast_columnar::TableLayout;
 use streamcast_proto::{ColumnHistory, DiagnosticDisplayExt as _, Schema, copy_binary_encodings, json};
 use streamcast_store::ObjectStoreClient;
-use streamcast_table::{DataFile, FinishedLogMetadata, IcebergTable, ParquetCodecError, TableError, TableLayout};
+use streamcast_table::{DataFile, FinishedLogMetadata, IcebergTable, ParquetCodecError, StoredLayout as _, TableError};
 use tokio::runtime::Handle;
 
 use super::context::SharedMaintenanceResources;

@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
+use streamcast_columnar::TableLayout;
 use streamcast_journal::RetentionFloor;
 use streamcast_proto::{JournalStreamMetadata, Schema, is_s3_uri, split_s3_uri};
 use streamcast_store::join_uri;
 use streamcast_sys::{StreamCounters, is_missing_or_empty};
 use streamcast_table::{
-    IcebergTable, OwnerFencingToken, ParquetWriteOptions, TableLayout, TableSpec, UNKNOWN_TIMESTAMPS,
+    IcebergTable, OwnerFencingToken, ParquetWriteOptions, StoredLayout as _, TableSpec, UNKNOWN_TIMESTAMPS,
 };
 use tokio::task::JoinHandle;
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use arrow::datatypes::{DataType, Field, Fields, Schema as ArrowSchema, TimeUnit};
+use streamcast_columnar::TableLayout;
 use streamcast_proto::{ColumnDataType, EpochUnit, Schema};
-use streamcast_table::TableLayout;
 
 /// Time zone of all timestamps.
 pub(crate) const UTC: &str = "+00:00";

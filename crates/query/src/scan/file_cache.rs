@@ -16,10 +16,11 @@ use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ArrowReaderOptions};
 use parquet::arrow::async_reader::AsyncFileReader;
 use parquet::errors::{ParquetError, Result};
 use parquet::file::metadata::ParquetMetaData;
+use streamcast_columnar::TableLayout;
 use streamcast_proto::is_s3_uri;
 use streamcast_store::{ObjectStoreClient, StoreError};
 use streamcast_sys::spawn_blocking;
-use streamcast_table::{DataFile, ParquetSource, RangeReader, TableLayout, read_parquet_metadata};
+use streamcast_table::{DataFile, ParquetSource, RangeReader, read_parquet_metadata};
 use tokio::runtime::Handle;
 
 /// Time after which a footer is read again, and the file's row groups are verified again.

@@ -9,10 +9,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
+use streamcast_columnar::TableLayout;
 use streamcast_proto::{Schema, is_s3_uri};
 use streamcast_store::ObjectStoreClient;
 use streamcast_sys::spawn_blocking;
-use streamcast_table::{DataFile, ParquetCodecError, ParquetRowReader, ParquetSource, RangeReader, TableLayout};
+use streamcast_table::{DataFile, ParquetCodecError, ParquetRowReader, ParquetSource, RangeReader};
 use tokio::runtime::Handle;
 
 use super::visibility::RowVisibility;

@@ -2,9 +2,9 @@
 
 use arrow::array::{ArrayRef, StringViewArray};
 use jiter::{Jiter, JiterError, Peek};
+use streamcast_columnar::{RecordBatchBuilder, TableLayout};
 use streamcast_proto::json::push_string;
 use streamcast_proto::{ColumnDataType, PublishFrameFormat, PublishFrameParser, Schema};
-use streamcast_table::{RecordBatchBuilder, TableLayout};
 
 /// Returns the values that the JSON objects `entries` have for the column at `index` of `schema`. A value is null if it
 /// is missing, or if a publisher could not send it in that column.

@@ -12,8 +12,9 @@ use datafusion::error::Result;
 use datafusion::logical_expr::utils::conjunction;
 use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, TableType, ident, lit};
 use datafusion::physical_plan::ExecutionPlan;
+use streamcast_columnar::TableLayout;
 use streamcast_proto::Schema;
-use streamcast_table::{DataFile, TableLayout, UNKNOWN_TIMESTAMPS};
+use streamcast_table::{DataFile, UNKNOWN_TIMESTAMPS};
 
 use super::columns::{LogColumns, OFFSET_INDEX, UTC, table_schema};
 use super::exec::StreamScanExec;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int64Array, RecordBatch};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use streamcast_columnar::RecordBatchBuilder;
 use streamcast_sys::throttle;
-use streamcast_table::RecordBatchBuilder;
 
 use super::columns::{ENTRY_INDEX, OFFSET_INDEX};
 use super::exec::{BatchStream, PartitionScan};

@@ -9,13 +9,14 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use async_trait::async_trait;
 use futures_util::TryStreamExt as _;
+use streamcast_columnar::TableLayout;
 use streamcast_proto::Schema;
 use streamcast_query::{
     LogSnapshot, OutputFormat, QueryEngine, QueryError, QueryLimits, QueryRequest, RowPage, RowPageReader,
     StreamSnapshot, StreamSource, UnsealedRows,
 };
 use streamcast_store::ObjectStoreClient;
-use streamcast_table::{DataFile, FileNameFormat, JsonToParquetWriter, ParquetWriteOptions, TableLayout};
+use streamcast_table::{DataFile, FileNameFormat, JsonToParquetWriter, ParquetWriteOptions};
 use tempfile::TempDir;
 
 /// 2025-01-01T00:00:00Z. The row at offset `n` is stamped `n` seconds later, unless a test sets another start.

@@ -1,7 +1,7 @@
 //! Parses a publisher's messages, which are JSON or Arrow IPC (docs/reference/protocol.md#arrow).
 
+use streamcast_columnar::PublishedArrowRows;
 use streamcast_proto::{PublishFrame, PublishFrameError, PublishFrameFormat, PublishFrameParser};
-use streamcast_table::PublishedArrowRows;
 
 use super::PublisherSession;
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use bytes::Bytes;
 use serde_json::json;
+use streamcast_columnar::ArrowRowFormat;
 use streamcast_journal::{
     AdminJob, Command, CommandOutcome, IdempotentRequestKind, JobSender, JournalError, JournalView, ReaderPoolHandle,
     StoredValidator, StreamAdminMetadataSnapshot, WriterJob,
@@ -15,7 +16,7 @@ use streamcast_proto::{DiagnosticDisplayExt as _, json};
 use streamcast_seek::SeekHandle;
 use streamcast_session::ServedStream;
 use streamcast_sys::BrokerTelemetry;
-use streamcast_table::{ArrowRowFormat, ParquetCodecError};
+use streamcast_table::ParquetCodecError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::blocking::{BlockingTaskLimiter, panic_error};

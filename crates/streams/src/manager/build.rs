@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
+use streamcast_columnar::TableLayout;
 use streamcast_config::{BrokerConfig, SlowSubscriberPolicy, StreamConfig};
 use streamcast_journal::{Command, Journal, JournalAccess as _};
 use streamcast_lake::TableMaintenanceService;
@@ -17,7 +18,6 @@ use streamcast_proto::{
 };
 use streamcast_session::{BrokerPublishLimits, ServedStream, ServedStreamsSnapshot, StreamSettings};
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
-use streamcast_table::TableLayout;
 
 use super::lake_setup::{StreamMaintenanceRegistrar, StreamMetadataSummary, has_metadata};
 use super::startup::{StartupFailures, map_in_parallel};

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use miette::Diagnostic;
+use streamcast_columnar::TableLayout;
 use streamcast_config::{self as config, BrokerConfig, StreamConfig, StreamLimitsConfig};
 use streamcast_journal::{JOURNAL_FILE, Journal, JournalAccess, JournalRowReader};
 use streamcast_lake::{MetadataStore, check_migration, check_published_prefix, is_journal_behind};
 use streamcast_proto::json::JsonValue;
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, is_s3_uri, json};
 use streamcast_sys::StreamCounters;
-use streamcast_table::{StreamMetadata, TableLayout};
+use streamcast_table::StreamMetadata;
 
 use super::lake_setup::StreamMaintenanceRegistrar;
 use super::name_locks::NAME_LOCK_TIMEOUT;

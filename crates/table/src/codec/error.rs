@@ -3,15 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use parquet::errors::ParquetError;
+use streamcast_columnar::ColumnarError;
 use streamcast_sys::enospc_hint;
 
 /// An error while writing or reading a Parquet file, or while mapping a schema to its columns.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum ParquetCodecError {
-    /// Error: the stream's schema cannot be represented as an Iceberg table.
-    #[error("schema cannot be stored as a table: {0}")]
-    #[diagnostic(code(table_layout_invalid), help("Change the schema so that it stays within the stated limit."))]
-    InvalidLayout(String),
+    /// Error: a schema or a row cannot be converted to Arrow.
+    #[error(transparent)]
+    #[diagnostic(transparent)]
+    Columnar(#[from] ColumnarError),
     /// Error: the schema stored in an Iceberg table or in the stream metadata is corrupt or unsupported.
     #[error("invalid stored schema: {0}")]
     #[diagnostic(
@@ -29,15 +30,6 @@ pub enum ParquetCodecError {
         path: PathBuf,
         /// I/O error that the operating system returned for the Parquet file or its directory.
         source: std::io::Error,
-    },
-    /// Error: a row from the SQLite journal is corrupt; it is not canonical JSON for the log's schema.
-    #[error("corrupt row at offset {offset}: {reason}")]
-    #[diagnostic(code(journal_row_corrupt), help("Restore the journal from a backup."))]
-    CorruptRow {
-        /// Offset of the corrupt row.
-        offset: i64,
-        /// JSON parse error of the corrupt row, with its byte position.
-        reason: String,
     },
     /// Error: a row was passed to the Parquet writer out of order; offsets must strictly increase.
     #[error("offset {offset} is not greater than the previous offset {previous}")]

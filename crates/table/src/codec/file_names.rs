@@ -12,8 +12,7 @@ use parquet::arrow::{ARROW_SCHEMA_META_KEY, ArrowSchemaConverter};
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{FileMetaData, ParquetMetaData, ParquetMetaDataBuilder};
 use parquet::schema::types::{SchemaDescriptor, Type, TypePtr};
-
-use super::layout::{TableLayout, field_id};
+use streamcast_columnar::{TableLayout, field_id};
 
 /// The two names of a field whose name is escaped in files.
 struct EscapedField<'a> {
@@ -21,10 +20,22 @@ struct EscapedField<'a> {
     in_file: String,
 }
 
-impl TableLayout {
+/// Translates between the field names of a [`TableLayout`] and those in its Parquet files.
+pub trait TableFileNames: Sized {
     /// Returns the Parquet schema for new files, or `None` if no field name needs escaping.
-    pub(crate) fn escaped_parquet_schema(&self) -> Result<Option<SchemaDescriptor>, ParquetError> {
-        let escaped = self.escaped_fields();
+    fn escaped_parquet_schema(&self) -> Result<Option<SchemaDescriptor>, ParquetError>;
+
+    /// Replaces the escaped field names in a footer's schema with the table's names, at every depth. Files that already
+    /// have the table's names are unchanged.
+    ///
+    /// # Errors
+    /// If the footer's schema is invalid.
+    fn with_table_names(&self, footer: ParquetMetaData) -> Result<ParquetMetaData, ParquetError>;
+}
+
+impl TableFileNames for TableLayout {
+    fn escaped_parquet_schema(&self) -> Result<Option<SchemaDescriptor>, ParquetError> {
+        let escaped = escaped_fields(self);
         if escaped.is_empty() {
             return Ok(None);
         }
@@ -33,13 +44,8 @@ impl TableLayout {
         Ok(Some(SchemaDescriptor::new(root)))
     }
 
-    /// Replaces the escaped field names in a footer's schema with the table's names, at every depth. Files that already
-    /// have the table's names are unchanged.
-    ///
-    /// # Errors
-    /// If the footer's schema is invalid.
-    pub fn with_table_names(&self, footer: ParquetMetaData) -> Result<ParquetMetaData, ParquetError> {
-        let escaped = self.escaped_fields();
+    fn with_table_names(&self, footer: ParquetMetaData) -> Result<ParquetMetaData, ParquetError> {
+        let escaped = escaped_fields(self);
         if escaped.is_empty() {
             return Ok(footer);
         }
@@ -65,13 +71,13 @@ impl TableLayout {
             .set_page_index(old.take_page_index())
             .build())
     }
+}
 
-    /// Returns the fields whose names need escaping, by field id.
-    fn escaped_fields(&self) -> HashMap<i32, EscapedField<'_>> {
-        let mut escaped = HashMap::new();
-        collect_escaped(self.arrow().fields(), &mut escaped);
-        escaped
-    }
+/// Returns the fields whose names need escaping, by field id.
+fn escaped_fields(layout: &TableLayout) -> HashMap<i32, EscapedField<'_>> {
+    let mut escaped = HashMap::new();
+    collect_escaped(layout.arrow().fields(), &mut escaped);
+    escaped
 }
 
 fn collect_escaped<'a>(siblings: &'a Fields, escaped: &mut HashMap<i32, EscapedField<'a>>) {

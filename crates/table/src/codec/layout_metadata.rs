@@ -10,36 +10,63 @@ use arrow::ipc::{MetadataVersion, convert, root_as_message_with_opts};
 use flatbuffers::VerifierOptions;
 use iceberg::spec::{ListType, MapType, NestedField, NestedFieldRef, PrimitiveType, StructType, Type};
 use serde_json::{Map, Value, json};
+use streamcast_columnar::{
+    ENCODING_KEY, EPOCH_UNIT_KEY, OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout, catch_decode_panic, field_id,
+};
 use streamcast_proto::Schema;
 
 use super::error::ParquetCodecError;
-use super::layout::{ENCODING_KEY, EPOCH_UNIT_KEY, OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout, field_id};
-use crate::panic_guard::catch_decode_panic;
 
 /// Arrow schema metadata key that marks a schemaless stream, whose single column holds each row's JSON text.
 const ANY_OBJECT_KEY: &str = "streamcast.any_object";
 
-impl TableLayout {
+/// The stored forms of a [`TableLayout`].
+pub trait StoredLayout: Sized {
     /// Returns the Iceberg schema of the layout, with schema id 0.
     ///
     /// # Errors
-    /// [`ParquetCodecError::InvalidLayout`] if the iceberg crate rejects the fields.
-    pub fn iceberg_schema(&self) -> Result<iceberg::spec::Schema, ParquetCodecError> {
-        let fields = self.arrow().fields().iter().map(|field| iceberg_field(field)).collect::<Result<Vec<_>, _>>()?;
-        iceberg::spec::Schema::builder()
-            .with_schema_id(0)
-            .with_fields(fields)
-            .build()
-            .map_err(|error| ParquetCodecError::InvalidLayout(error.to_string()))
-    }
+    /// [`ColumnarError::InvalidLayout`] if the iceberg crate rejects the fields.
+    fn iceberg_schema(&self) -> Result<iceberg::spec::Schema, ParquetCodecError>;
 
     /// Returns the value of the table property `litelink.arrow_schema`: a hex-encoded, length-prefixed Arrow IPC schema
     /// message with the declared columns, their binary encodings and the timestamp column.
     ///
     /// # Errors
-    /// [`ParquetCodecError::InvalidLayout`] if Arrow cannot serialize the schema.
-    pub fn arrow_schema_hex(&self) -> Result<String, ParquetCodecError> {
-        let layout_error = |error: arrow::error::ArrowError| ParquetCodecError::InvalidLayout(error.to_string());
+    /// [`ColumnarError::InvalidLayout`] if Arrow cannot serialize the schema.
+    fn arrow_schema_hex(&self) -> Result<String, ParquetCodecError>;
+
+    /// Parses a layout from the table property `litelink.arrow_schema`.
+    ///
+    /// # Errors
+    /// [`ParquetCodecError::InvalidStoredSchema`] if the value is corrupt or has types that streams do not support.
+    fn from_arrow_schema_hex(hex: &str) -> Result<Self, ParquetCodecError>;
+
+    /// Derives a layout from the Iceberg schema of a table written by another program. Binary columns default to
+    /// base64.
+    ///
+    /// # Errors
+    /// [`ParquetCodecError::InvalidStoredSchema`] if a column type is unsupported or the offset column is missing.
+    fn from_iceberg_schema(schema: &iceberg::spec::Schema) -> Result<Self, ParquetCodecError>;
+
+    /// Builds a log's layout from the `schema` and `system_schema` fields of the stream metadata.
+    ///
+    /// # Errors
+    /// [`ParquetCodecError::InvalidStoredSchema`] if the schema is invalid or the log has no timestamp column.
+    fn from_stream_metadata(schema: &Value, system_schema: &Value) -> Result<Self, ParquetCodecError>;
+}
+
+impl StoredLayout for TableLayout {
+    fn iceberg_schema(&self) -> Result<iceberg::spec::Schema, ParquetCodecError> {
+        let fields = self.arrow().fields().iter().map(|field| iceberg_field(field)).collect::<Result<Vec<_>, _>>()?;
+        iceberg::spec::Schema::builder()
+            .with_schema_id(0)
+            .with_fields(fields)
+            .build()
+            .map_err(|error| ColumnarError::InvalidLayout(error.to_string()).into())
+    }
+
+    fn arrow_schema_hex(&self) -> Result<String, ParquetCodecError> {
+        let layout_error = |error: arrow::error::ArrowError| ColumnarError::InvalidLayout(error.to_string());
         let flag = self.schema().is_any_object().then(|| (ANY_OBJECT_KEY.to_owned(), "true".to_owned()));
         let schema = ArrowSchema::new_with_metadata(self.application_fields(), HashMap::from_iter(flag));
         let options = IpcWriteOptions::try_new(8, false, MetadataVersion::V5).map_err(layout_error)?;
@@ -51,53 +78,40 @@ impl TableLayout {
         Ok(data_encoding::HEXLOWER.encode(&out))
     }
 
-    /// Parses a layout from the table property `litelink.arrow_schema`.
-    ///
-    /// # Errors
-    /// [`ParquetCodecError::InvalidStoredSchema`] if the value is corrupt or has types that streams do not support.
-    pub fn from_arrow_schema_hex(hex: &str) -> Result<Self, ParquetCodecError> {
+    fn from_arrow_schema_hex(hex: &str) -> Result<Self, ParquetCodecError> {
         let bytes = data_encoding::HEXLOWER_PERMISSIVE.decode(hex.trim().as_bytes()).map_err(|error| {
             invalid_stored_schema(format!("property litelink.arrow_schema is not hexadecimal: {error}"))
         })?;
         let schema = catch_decode_panic(|| parse_schema_message(&bytes))
             .map_err(|reason| invalid_stored_schema(format!("property litelink.arrow_schema is corrupt: {reason}")))?;
-        let layout = Self::from_arrow(schema.fields().iter().map(AsRef::as_ref))?;
+        let layout = layout_from_arrow(schema.fields().iter().map(AsRef::as_ref))?;
         let any_object = Self::new(&Schema::any_object())?;
         Ok(if schema.metadata().contains_key(ANY_OBJECT_KEY) && layout == any_object { any_object } else { layout })
     }
 
-    /// Derives a layout from the Iceberg schema of a table written by another program. Binary columns default to
-    /// base64.
-    ///
-    /// # Errors
-    /// [`ParquetCodecError::InvalidStoredSchema`] if a column type is unsupported or the offset column is missing.
-    pub fn from_iceberg_schema(schema: &iceberg::spec::Schema) -> Result<Self, ParquetCodecError> {
+    fn from_iceberg_schema(schema: &iceberg::spec::Schema) -> Result<Self, ParquetCodecError> {
         let arrow = ArrowSchema::new(arrow_fields(schema.as_struct())?);
         if arrow.index_of(OFFSET_COLUMN).is_err() {
             return Err(invalid_stored_schema(format!("the table has no column {OFFSET_COLUMN:?}")));
         }
-        Self::from_arrow(arrow.fields().iter().map(AsRef::as_ref))
+        layout_from_arrow(arrow.fields().iter().map(AsRef::as_ref))
     }
 
-    /// Builds a log's layout from the `schema` and `system_schema` fields of the stream metadata.
-    ///
-    /// # Errors
-    /// [`ParquetCodecError::InvalidStoredSchema`] if the schema is invalid or the log has no timestamp column.
-    pub fn from_stream_metadata(schema: &Value, system_schema: &Value) -> Result<Self, ParquetCodecError> {
+    fn from_stream_metadata(schema: &Value, system_schema: &Value) -> Result<Self, ParquetCodecError> {
         if system_schema["properties"].get(TIMESTAMP_COLUMN).is_none() {
             return Err(invalid_stored_schema(format!("the log has no timestamp column {TIMESTAMP_COLUMN:?}")));
         }
         let schema = Schema::compile(schema, true).map_err(|error| invalid_stored_schema(error.to_string()))?;
-        TableLayout::new(&schema)
+        Ok(TableLayout::new(&schema)?)
     }
+}
 
-    /// Builds a layout from Arrow fields, ignoring the offset and timestamp columns.
-    fn from_arrow<'a>(fields: impl Iterator<Item = &'a Field>) -> Result<Self, ParquetCodecError> {
-        let declared = fields.filter(|field| ![OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&field.name().as_str()));
-        let document = object_json_schema(declared)?;
-        let schema = Schema::compile(&document, true).map_err(|error| invalid_stored_schema(error.to_string()))?;
-        TableLayout::new(&schema)
-    }
+/// Builds a layout from Arrow fields, ignoring the offset and timestamp columns.
+fn layout_from_arrow<'a>(fields: impl Iterator<Item = &'a Field>) -> Result<TableLayout, ParquetCodecError> {
+    let declared = fields.filter(|field| ![OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&field.name().as_str()));
+    let document = object_json_schema(declared)?;
+    let schema = Schema::compile(&document, true).map_err(|error| invalid_stored_schema(error.to_string()))?;
+    Ok(TableLayout::new(&schema)?)
 }
 
 /// Parses a length-prefixed Arrow IPC schema message. Arrow's own parser stops at 64 nesting levels, too few for nested
@@ -130,7 +144,7 @@ fn iceberg_field(field: &Field) -> Result<NestedFieldRef, ParquetCodecError> {
 }
 
 fn iceberg_type(field: &Field) -> Result<Type, ParquetCodecError> {
-    let unknown = || ParquetCodecError::InvalidLayout(format!("type {} has no Iceberg equivalent", field.data_type()));
+    let unknown = || ColumnarError::InvalidLayout(format!("type {} has no Iceberg equivalent", field.data_type()));
     Ok(match field.data_type() {
         DataType::Boolean => Type::Primitive(PrimitiveType::Boolean),
         DataType::Int32 => Type::Primitive(PrimitiveType::Int),

@@ -4,16 +4,15 @@ use std::path::Path;
 
 use arrow::array::{Array, AsArray as _, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
+use streamcast_columnar::{TableLayout, catch_decode_panic};
 
 use super::error::ParquetCodecError;
-use super::layout::TableLayout;
 use super::reader::ordered::OrderedBatchReader;
 use super::reader::row_reader::read_data_file;
 use super::reader::source::ParquetSource;
 use super::writer::file_writer::{ParquetFileWriter, ParquetWriteOptions};
 use super::writer::staged_file::StagedParquetFile;
 use crate::DataFile;
-use crate::panic_guard::catch_decode_panic;
 
 /// Maximum number of rows that compaction passes to the Parquet writer at once, so that row groups end close to their
 /// target size.

@@ -1,17 +1,13 @@
 //! Parquet codec: converts the journal's canonical JSON rows to Parquet files and back, byte for byte.
 //!
-//! The codec is synchronous and uses bounded memory. A [`TableLayout`] defines the columns of a log's files,
+//! The codec is synchronous and uses bounded memory. A `TableLayout` defines the columns of a log's files,
 //! [`JsonToParquetWriter`] writes rows in that layout, and [`ParquetRowReader`] reads them back, also from files of other
 //! writers.
 
 pub(crate) mod bands;
-pub(crate) mod conform;
 pub(crate) mod error;
 pub(crate) mod file_names;
 pub(crate) mod integrity;
-pub(crate) mod ipc_encoder;
-pub(crate) mod json;
-pub(crate) mod layout;
 pub(crate) mod layout_metadata;
 pub(crate) mod merge;
 pub(crate) mod reader;
@@ -23,11 +19,8 @@ pub(crate) mod tests;
 pub(crate) mod writer;
 
 pub use error::ParquetCodecError;
-pub use ipc_encoder::{
-    ArrowRowEncoder, ArrowRowFormat, ArrowStreamEncoder, MAX_ARROW_MESSAGE_BYTES, first_offset_in_message,
-};
-pub use json::batch_builder::RecordBatchBuilder;
-pub use layout::{MAX_TABLE_NESTING, TableLayout};
+pub use file_names::TableFileNames;
+pub use layout_metadata::StoredLayout;
 pub use merge::merge_files;
 pub use reader::metadata::{read_arrow_bytes, read_parquet_metadata};
 pub use reader::row_group::RowGroupLayout;

@@ -6,9 +6,9 @@ use std::path::Path;
 use arrow::array::{AsArray as _, BooleanArray};
 use arrow::compute::filter_record_batch;
 use arrow::datatypes::Int64Type;
+use streamcast_columnar::TableLayout;
 
 use super::error::ParquetCodecError;
-use super::layout::TableLayout;
 use super::merge::{batch_bytes, for_each_batch, split_for_row_groups};
 use super::reader::row_reader::read_data_file;
 use super::reader::source::ParquetSource;

@@ -13,20 +13,19 @@ use parquet::arrow::ARROW_SCHEMA_META_KEY;
 use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder};
 use parquet::errors::Result as ParquetResult;
 use parquet::file::reader::{ChunkReader, Length};
+use streamcast_columnar::{
+    IngestChunkError, InputFileError, SourceBatches, catch_decode_panic, expanded_bytes, find_field,
+};
 use streamcast_sys::cgroup_memory_limit;
 
-use super::error::InputFileError;
-use super::expanded_size::expanded_bytes;
 use super::input::ByteCountingFileReader;
 use super::ipc_check::{ArrowIpcSizeValidator, fits_in_memory};
-use super::source::{CHUNK_BYTES, CHUNK_ROWS, IngestChunkError, SourceBatches};
+use super::source::{CHUNK_BYTES, CHUNK_ROWS};
 use super::{ipc_file, legacy_types};
 use crate::codec::integrity::footer;
-use crate::codec::layout::find_field;
 use crate::codec::layout_metadata::parse_schema_message;
 use crate::codec::reader::plan;
 use crate::codec::reader::source::{ParquetSource, SequentialReader};
-use crate::panic_guard::catch_decode_panic;
 
 /// Rows per batch when the footer does not give the decoded size of a dictionary-encoded string column.
 const UNKNOWN_SIZE_BATCH_ROWS: u64 = 1024;

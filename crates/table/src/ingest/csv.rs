@@ -8,14 +8,13 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch, StringBuilder};
 use arrow::datatypes::{DataType, Field, Schema as ArrowSchema, SchemaRef};
+use streamcast_columnar::{IngestChunkError, IngestOptions, IngestWarnings, InputFileError, SourceBatches, abbreviate};
 use streamcast_proto::{ColumnDataType, Schema};
 
-use super::error::{InputFileError, abbreviate};
 use super::infer::is_number_or_time;
 use super::input::TextInput;
 use super::ndjson::{MAX_LINE_BYTES, append_line};
-use super::options::{IngestOptions, IngestWarnings};
-use super::source::{CHUNK_BYTES, IngestChunkError, SourceBatches};
+use super::source::CHUNK_BYTES;
 
 /// Number of bytes, and below of records, at which a batch ends.
 const BATCH_BYTES: usize = 4 << 20;

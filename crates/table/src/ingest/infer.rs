@@ -11,19 +11,18 @@ use arrow::datatypes::{DataType, Field, TimeUnit, TimestampNanosecondType, UInt6
 use bytes::Bytes;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
+use streamcast_columnar::{
+    IngestChunkError, IngestFormat, IngestOptions, IngestWarnings, InputFileError, MAX_TABLE_NESTING, NumberText,
+    OFFSET_COLUMN, SourceBatches, TIMESTAMP_COLUMN, abbreviate, cast_exact, find_nans, has_time_of_day,
+    index_column_names, parse_time,
+};
 use streamcast_proto::{MAX_DECIMAL_PRECISION, json};
 
-use super::convert::{cast_exact, find_nans};
-use super::error::{IngestError, InputFileError, abbreviate};
+use super::error::IngestError;
 use super::input::{InputFile, InputMember, TextInput};
 use super::json_convert::JsonMembers;
 use super::ndjson::next_object;
-use super::number_text::NumberText;
-use super::options::{IngestFormat, IngestOptions, IngestWarnings};
-use super::source::{IngestChunkError, SourceBatches, SourceRows, read_guarded};
-use super::time::{has_time_of_day, parse_time};
-use super::validate::index_column_names;
-use crate::codec::layout::{MAX_TABLE_NESTING, OFFSET_COLUMN, TIMESTAMP_COLUMN};
+use super::source::{SourceRows, read_guarded};
 
 /// Maximum number of distinct keys in the objects at one path. More suggest that the keys are data.
 const MAX_FIELDS: usize = 10_000;
@@ -33,7 +32,8 @@ const MAX_FIELDS: usize = 10_000;
 /// Columns are nullable unless the file declares otherwise. Column names are not validated.
 ///
 /// ```
-/// use streamcast_table::{IngestOptions, InputFile, infer_schema};
+/// use streamcast_columnar::IngestOptions;
+/// use streamcast_table::{InputFile, infer_schema};
 ///
 /// let file = tempfile::NamedTempFile::new()?;
 /// std::fs::write(&file, "at;price\n2025-03-04 05:06:07Z;1.5\n")?;
@@ -454,7 +454,8 @@ mod tests {
     use streamcast_proto::Schema;
 
     use super::*;
-    use crate::{BulkLoadFileReader, TableLayout};
+    use crate::BulkLoadFileReader;
+    use streamcast_columnar::TableLayout;
 
     const NUMBER: &str = r"-?(0|[1-9][0-9]{0,21})(\.[0-9]{1,21})?([eE]-?[0-9])?";
     const TIME: &str = r"20[0-9]{2}-0[1-9]-[0-3][0-9]([T ]0[0-9]:00(:[056]0(\.[0-9]{1,10})?)?(Z|\+01:?00|é)?)?";

@@ -14,10 +14,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
 use flate2::read::MultiGzDecoder;
+use streamcast_columnar::{IngestFormat, InputFileError};
 use zip::ZipArchive;
 
-use super::error::{IngestError, InputFileError};
-use super::options::IngestFormat;
+use super::error::IngestError;
 
 /// The UTF-8 byte order mark, which some programs write at the start of text files.
 pub(super) const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";

@@ -10,8 +10,8 @@ use std::os::unix::fs::FileExt as _;
 
 use arrow::ipc::reader::read_footer_length;
 use arrow::ipc::{CompressionType, Message, RecordBatch, root_as_footer_with_opts, root_as_message_with_opts};
+use streamcast_columnar::InputFileError;
 
-use super::error::InputFileError;
 use crate::codec::layout_metadata::verifier_options;
 
 /// Length of the prefix of a message (continuation marker and metadata length) and of a compressed buffer.

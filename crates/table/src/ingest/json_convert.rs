@@ -5,13 +5,9 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
+use streamcast_columnar::{IngestOptions, TimeConverter, abbreviate, parse_integer};
 use streamcast_proto::json::{self, push_i64, push_plain_string, push_string};
 use streamcast_proto::{Column, ColumnDataType, Schema, write_timestamp};
-
-use super::convert::parse_integer;
-use super::error::abbreviate;
-use super::options::IngestOptions;
-use super::time::TimeConverter;
 
 /// The members of a JSON object in their order, with unparsed values.
 pub(super) struct JsonMembers<'a>(pub Vec<(String, &'a RawValue)>);

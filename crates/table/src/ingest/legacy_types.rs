@@ -8,8 +8,8 @@ use parquet::data_type::{DataType, FixedLenByteArray, FixedLenByteArrayType, Int
 use parquet::errors::Result as ParquetResult;
 use parquet::file::metadata::{ColumnChunkMetaData, RowGroupMetaData};
 use parquet::file::reader::SerializedPageReader;
+use streamcast_columnar::InputFileError;
 
-use super::error::InputFileError;
 use crate::codec::reader::source::ParquetSource;
 
 /// Rows decoded per step when scanning a legacy-typed column.

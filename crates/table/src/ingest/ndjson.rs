@@ -2,15 +2,14 @@
 
 use std::io::BufRead as _;
 
+use streamcast_columnar::{
+    BulkLoadRowBatch, IngestChunkError, IngestOptions, RecordBatchBuilder, TableLayout, abbreviate,
+};
 use streamcast_proto::{PublishFrameFormat, PublishFrameParser, RowBatch};
 
-use super::error::abbreviate;
 use super::input::TextInput;
 use super::json_convert::{JsonMembers, convert_row};
-use super::options::IngestOptions;
-use super::source::{BulkLoadRowBatch, CHUNK_BYTES, CHUNK_ROWS, IngestChunkError};
-use crate::codec::json::batch_builder::RecordBatchBuilder;
-use crate::codec::layout::TableLayout;
+use super::source::{CHUNK_BYTES, CHUNK_ROWS};
 
 /// Maximum length of an input line in bytes.
 pub(super) const MAX_LINE_BYTES: usize = 64 << 20;

@@ -3,8 +3,10 @@
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread::JoinHandle;
 
+use streamcast_columnar::BulkLoadRowBatch;
+
 use super::error::IngestError;
-use super::source::{BulkLoadFileReader, BulkLoadRowBatch};
+use super::source::BulkLoadFileReader;
 
 /// Maximum number of decoded chunks queued for the consumer.
 const CHUNKS_AHEAD: usize = 2;

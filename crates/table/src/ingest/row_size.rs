@@ -3,11 +3,10 @@
 use arrow::array::{Array as _, ArrayRef, AsArray as _};
 use arrow::buffer::OffsetBuffer;
 use arrow::datatypes::DataType;
+use streamcast_columnar::{BulkLoadRowBatch, IngestChunkError, TableLayout};
 use streamcast_proto::check_row_size;
 
-use super::source::{BulkLoadRowBatch, IngestChunkError};
 use crate::codec::error::ParquetCodecError;
-use crate::codec::layout::TableLayout;
 
 /// Most bytes of JSON for one byte of a string, as in `\u0000`.
 const MAX_ESCAPE_BYTES: usize = 6;

@@ -6,87 +6,23 @@ use std::sync::atomic::AtomicU64;
 
 use arrow::array::{ArrayRef, AsArray as _, RecordBatch};
 use arrow::datatypes::SchemaRef;
+use streamcast_columnar::{
+    BatchValidator, ColumnJsonPrinter, IngestFormat, IngestOptions, InputFileError, TableLayout, catch_decode_panic,
+};
 use streamcast_proto::Schema;
 
-use super::error::{IngestError, InputFileError};
+use super::error::IngestError;
 use super::input::{InputFile, InputMember, InputMembers, TextInput};
 use super::ndjson::NdjsonReader;
-use super::options::{IngestFormat, IngestOptions};
 use super::row_size::check_row_sizes;
-use super::validate::BatchValidator;
 use super::{columnar, csv};
 use crate::codec::error::ParquetCodecError;
-use crate::codec::json::printer::ColumnJsonPrinter;
-use crate::codec::layout::TableLayout;
-use crate::panic_guard::catch_decode_panic;
-
-/// A batch of validated rows from an input file, without offsets and timestamps.
-#[derive(Debug, Clone)]
-pub struct BulkLoadRowBatch {
-    /// One array per declared column, in schema order.
-    pub columns: Vec<ArrayRef>,
-    /// Number of rows, which is the length of every column array.
-    pub rows: usize,
-}
-
-impl BulkLoadRowBatch {
-    /// Passes each row to `visit` as canonical JSON, without a newline. `layout` is the one the batch was read with.
-    ///
-    /// # Errors
-    /// The first error of `visit`, or [`ParquetCodecError::InvalidLayout`] if the batch has another layout.
-    pub fn for_each_json<E: From<ParquetCodecError>>(
-        &self,
-        layout: &TableLayout,
-        mut visit: impl FnMut(&[u8]) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let columns = layout.schema().columns();
-        let printers = columns.iter().zip(&self.columns).map(|(it, array)| ColumnJsonPrinter::for_column(it, array));
-        let printers = printers.collect::<Result<Vec<_>, _>>().map_err(ParquetCodecError::InvalidLayout)?;
-        let documents = self.columns.first().filter(|_| layout.schema().is_any_object());
-        if let Some(documents) = documents.and_then(|array| array.as_string_opt::<i32>()) {
-            return (0..self.rows).try_for_each(|row| visit(documents.value(row).as_bytes()));
-        }
-        let mut line = Vec::new();
-        (0..self.rows).try_for_each(|row| {
-            line.clear();
-            for (column, printer) in columns.iter().zip(&printers) {
-                line.extend_from_slice(column.key_prefix());
-                printer.push(row, &mut line);
-            }
-            line.push(b'}');
-            visit(&line)
-        })
-    }
-}
 
 /// Target maximum size of a chunk in bytes; a chunk with a single row may be larger.
 pub(super) const CHUNK_BYTES: u64 = 16 << 20;
 
 /// Maximum number of rows that a bulk load reads from its input file at a time.
 pub(super) const CHUNK_ROWS: usize = 64 << 10;
-
-/// An error of a format reader, before the file path and absolute row number are attached.
-pub(super) enum IngestChunkError {
-    /// Error: the bulk load's input file is corrupt.
-    Unreadable(String),
-    /// Error: a row of the bulk load's input is invalid. Holds its zero-based index within the rows just read, and the
-    /// reason.
-    InvalidRow(u64, String),
-}
-
-impl IngestChunkError {
-    pub(super) fn unreadable(error: impl std::fmt::Display) -> Self {
-        Self::Unreadable(error.to_string())
-    }
-
-    /// Adds `rows` to the index of an invalid row.
-    pub(super) fn after_rows(self, rows: u64) -> Self {
-        match self {
-            Self::InvalidRow(row, reason) => Self::InvalidRow(rows + row, reason),
-            other => other,
-        }
-    }
-}
 
 /// Runs a decoder that has already read `rows_before` rows of the file `name`, and converts its error or panic.
 pub(super) fn read_guarded<T>(
@@ -103,14 +39,6 @@ pub(super) fn read_guarded<T>(
             IngestError::InvalidFile { path: name.to_owned(), cause: InputFileError::Unreadable(reason) }
         }
     })
-}
-
-/// The record batches of a tabular file, in the file's own types. Each is bounded in size and not empty.
-pub(super) struct SourceBatches {
-    pub schema: SchemaRef,
-    pub batches: Box<dyn Iterator<Item = Result<RecordBatch, IngestChunkError>> + Send>,
-    /// Whether the columns are CSV cells rather than typed values.
-    pub is_csv: bool,
 }
 
 /// The rows of one decompressed file, before they are converted to a stream's columns.

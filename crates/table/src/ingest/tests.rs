@@ -14,16 +14,15 @@ use arrow::datatypes::{DataType, Field, Int32Type, Schema as ArrowSchema};
 use arrow::ipc::writer::{FileWriter, StreamWriter};
 use parquet::arrow::ArrowWriter;
 use proptest::prelude::*;
+use streamcast_columnar::{IngestFormat, IngestOptions, TableLayout};
 use streamcast_proto::Schema;
 
+use crate::codec::ParquetWriteOptions;
 use crate::codec::merge::batch_bytes;
 use crate::codec::tests::compatibility::fixture;
 use crate::codec::tests::support::{assert_same, read_file, schema, test_rows};
-use crate::codec::{ParquetWriteOptions, TableLayout};
 use crate::ingest::source::CHUNK_BYTES;
-use crate::ingest::{
-    BulkLoadFileReader, BulkLoadPrefetcher, IngestError, IngestFormat, IngestOptions, IngestWriter, InputFile,
-};
+use crate::ingest::{BulkLoadFileReader, BulkLoadPrefetcher, IngestError, IngestWriter, InputFile};
 
 const SPECS: &str = r#"{"id":{"type":"integer"},"px":{"type":"number"},"n":{"type":["integer","null"],"format":"int32"},
     "s":{"type":"string"},"raw":{"type":["string","null"],"contentEncoding":"base16"}}"#;

@@ -4,11 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int64Array, RecordBatch};
+use streamcast_columnar::{BulkLoadRowBatch, TableLayout};
 
-use super::source::BulkLoadRowBatch;
 use crate::DataFile;
 use crate::codec::error::ParquetCodecError;
-use crate::codec::layout::TableLayout;
 use crate::codec::merge::batch_bytes;
 use crate::codec::writer::file_writer::{FileNameFormat, ParquetFileWriter, ParquetWriteOptions};
 use crate::codec::writer::staged_file::StagedParquetFile;
@@ -45,7 +44,7 @@ impl IngestWriter {
         columns.extend_from_slice(&chunk.columns);
         columns.push(Arc::new(Int64Array::from_value(ts_us, chunk.rows)));
         let batch = RecordBatch::try_new(self.layout.arrow().clone(), columns)
-            .map_err(|error| ParquetCodecError::InvalidLayout(error.to_string()))?;
+            .map_err(|error| ColumnarError::InvalidLayout(error.to_string()))?;
         let bytes = batch_bytes(&batch);
         self.writer.write(batch, bytes)?;
         self.rows += chunk.rows as u64;

@@ -2,9 +2,10 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use streamcast_columnar::{BulkLoadRowBatch, TableLayout};
 use streamcast_lake::LifecycleError;
 use streamcast_streams::check_ndjson_rows;
-use streamcast_table::{BulkLoadFileReader, BulkLoadRowBatch, InputFile, ParquetCodecError, TableLayout};
+use streamcast_table::{BulkLoadFileReader, InputFile, ParquetCodecError};
 
 use super::Load;
 use crate::cli::admin::AdminCallError;

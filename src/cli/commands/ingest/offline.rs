@@ -2,11 +2,11 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
+use streamcast_columnar::TableLayout;
 use streamcast_journal::JournalAccess as _;
 use streamcast_lake::{BulkLoadProgress, CatalogError, CommittedBulkLoadRange, LifecycleError};
 use streamcast_proto::{Schema, json};
 use streamcast_streams::AppendedRows;
-use streamcast_table::TableLayout;
 
 use super::Load;
 use super::input::check_input;

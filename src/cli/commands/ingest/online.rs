@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
+use streamcast_columnar::TableLayout;
 use streamcast_lake::LifecycleError;
 use streamcast_proto::Schema;
 use streamcast_streams::{AdminErrorKind, AdminRequest, AppendedRows, StreamDetails, StreamState};
-use streamcast_table::TableLayout;
 
 use super::Load;
 use super::input::{CHUNK_BYTES, LoadError, check_input, read_input};

@@ -4,8 +4,9 @@
 //! those that the broker sends for `format=arrow`.
 
 use streamcast_client::{GreetingFrame, RowFrame};
+use streamcast_columnar::{ArrowRowFormat, ArrowStreamEncoder};
 use streamcast_proto::{Schema, SchemaError};
-use streamcast_table::{ArrowRowFormat, ArrowStreamEncoder, ParquetCodecError};
+use streamcast_table::ParquetCodecError;
 
 /// Reason that rows cannot be written as Arrow.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]

@@ -5,9 +5,10 @@ use axum::extract::RawQuery;
 use axum::http::{Response, StatusCode};
 use serde_json::json;
 use streamcast_auth::AuthAction;
+use streamcast_columnar::IngestOptions;
 use streamcast_proto::percent_decode;
 use streamcast_streams::try_spawn_blocking;
-use streamcast_table::{IngestOptions, infer_text_schema};
+use streamcast_table::infer_text_schema;
 use tokio::sync::Semaphore;
 
 use crate::http::auth::caller::AuthenticatedHttpCaller;

@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
+use streamcast_columnar::TableLayout;
 use streamcast_journal::{
     Command, JOURNAL_FILE, Journal, JournalAccess, JournalError, JournalHandle, JournalSettings,
     LostAcknowledgedOffsetRange, ROOT_LOCK_FILE, open_journal, open_journal_for_repair,
 };
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, RetentionUpdate, Schema, check_durable_name};
 use streamcast_sys::now_us;
-use streamcast_table::{LiveLogMetadata, RetiredStreamMetadata, StreamMetadata, TableLayout};
+use streamcast_table::{LiveLogMetadata, RetiredStreamMetadata, StreamMetadata};
 
 use crate::TableLocations as _;
 use crate::catalog::CATALOG_FILE;

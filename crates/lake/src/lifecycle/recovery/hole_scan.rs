@@ -1,9 +1,10 @@
 //! Reconstructs a log's holes from its Parquet files. A restored stream needs them, or replays would report the gaps as
 //! lost rows.
 
+use streamcast_columnar::TableLayout;
 use streamcast_proto::EmptyOffsetRange;
 use streamcast_store::ObjectStoreClient;
-use streamcast_table::{DataFile, TableLayout, read_offset_ranges};
+use streamcast_table::{DataFile, read_offset_ranges};
 
 use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::file_reader::read_data_file;

@@ -7,13 +7,14 @@
 
 use std::path::{Path, PathBuf};
 
+use streamcast_columnar::TableLayout;
 use streamcast_journal::{Command, DataRootLock, RestoredStreamDescriptor};
 use streamcast_proto::{DiagnosticDisplayExt as _, RowErasureRecord, Schema};
 use streamcast_store::{ObjectStoreClient, is_same_directory, join_uri};
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
-    CommitOptions, DataFile, IcebergTable, LiveLogMetadata, LogStatistics, OwnerFencingToken, StreamMetadata,
-    TableLayout, UNKNOWN_TIMESTAMPS,
+    CommitOptions, DataFile, IcebergTable, LiveLogMetadata, LogStatistics, OwnerFencingToken, StoredLayout as _,
+    StreamMetadata, UNKNOWN_TIMESTAMPS,
 };
 
 use super::hole_scan::scan_holes;

@@ -3,11 +3,12 @@
 
 use std::path::PathBuf;
 
+use streamcast_columnar::TableLayout;
 use streamcast_proto::{DiagnosticDisplayExt as _, EmptyOffsetRange, json};
 use streamcast_store::ObjectStoreClient;
 use streamcast_table::{
-    FinishedLogMetadata, IcebergTable, LiveLogMetadata, LogStatistics, StreamMetadata, TableLayout, log_statistics,
-    system_schema,
+    FinishedLogMetadata, IcebergTable, LiveLogMetadata, LogStatistics, StoredLayout as _, StreamMetadata,
+    log_statistics, system_schema,
 };
 
 use super::hole_scan::unknown_holes;

@@ -4,8 +4,9 @@
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
+use streamcast_columnar::TableLayout;
 use streamcast_sys::may_exist;
-use streamcast_table::{FileNameFormat, TableLayout};
+use streamcast_table::FileNameFormat;
 
 use crate::catalog::{LogId, ParquetFileCatalog};
 use crate::maintenance::error::MaintenanceError;

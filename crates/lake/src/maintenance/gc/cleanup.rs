@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
+use streamcast_columnar::TableLayout;
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_store::{StoreError, local_uri};
 use streamcast_sys::{now_us, remove_durable, should_log_blocker};
 use streamcast_table::{
     FileNameFormat, IcebergTable, OrphanScanOptions, OrphanScanResult, ParquetCodecError, ParquetSource,
-    SnapshotExpiryOptions, TEMP_FILE_SUFFIX, TableError, TableLayout, read_data_file,
+    SnapshotExpiryOptions, TEMP_FILE_SUFFIX, TableError, read_data_file,
 };
 use tokio::time::timeout;
 

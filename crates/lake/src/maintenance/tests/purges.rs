@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use proptest::prelude::*;
+use streamcast_columnar::TableLayout;
 use streamcast_journal::{Command, CommandOutcome, RowErasureOutcome};
 use streamcast_sys::now_us;
-use streamcast_table::{ParquetRowReader, ParquetSource, TableLayout};
+use streamcast_table::{ParquetRowReader, ParquetSource};
 
 use super::*;
 use crate::lifecycle::retention::run_retention;

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
+use streamcast_columnar::{ArrowRowEncoder, ArrowRowFormat, ArrowStreamEncoder};
 use streamcast_journal::{PageEncodeError, PageEncoder, ReplayPage, ReplayPageRequest, RowPage, StoredRow};
 use streamcast_proto::{DiagnosticDisplayExt as _, RowProjector};
-use streamcast_table::{ArrowRowEncoder, ArrowRowFormat, ArrowStreamEncoder, ParquetCodecError};
+use streamcast_table::ParquetCodecError;
 use tokio::sync::oneshot;
 
 use super::page::{PageOfRows, ReadRequest};

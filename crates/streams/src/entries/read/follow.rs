@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use streamcast_columnar::ArrowRowFormat;
 use streamcast_journal::StoredRow;
-use streamcast_table::ArrowRowFormat;
 
 use super::coalesce::{CachedReadPage, MAX_CACHED_READ_BYTES};
 use super::page::{NEAR_HEAD_OFFSETS, ReadRequest};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use streamcast_columnar::PublishedArrowRows;
 use streamcast_proto::{PublishFrameError, truncate_detail};
-use streamcast_table::PublishedArrowRows;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::ErrorKind;

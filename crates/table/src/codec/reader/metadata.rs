@@ -1,16 +1,16 @@
 //! Reads a Parquet file's metadata for query engines and for compaction planning.
 
 use parquet::file::metadata::ParquetMetaData;
+use streamcast_columnar::{TableLayout, catch_decode_panic};
 
 use super::plan;
 use super::source::ParquetSource;
+use crate::TableFileNames as _;
 use crate::codec::error::ParquetCodecError;
 use crate::codec::integrity::{footer, page_index};
-use crate::codec::layout::TableLayout;
-use crate::panic_guard::catch_decode_panic;
 
 /// Reads a file's footer and page index in three ranged reads, and verifies their checksums. The result has the
-/// table's field names; see [`TableLayout::with_table_names`].
+/// table's field names; see [`TableFileNames::with_table_names`](crate::TableFileNames::with_table_names).
 ///
 /// # Errors
 /// [`ParquetCodecError::Unreadable`] if the footer or the page index is corrupt or cannot be fetched.

@@ -9,12 +9,12 @@ use std::ops::RangeInclusive;
 use arrow::array::{AsArray as _, BooleanArray, RecordBatch};
 use arrow::compute::{concat_batches, filter_record_batch};
 use arrow::datatypes::Int64Type;
+use streamcast_columnar::{OFFSET_COLUMN, TableLayout};
 use streamcast_sys::throttle;
 
 use super::parquet_file::{ParquetFile, RowGroupBatches};
 use super::plan::{self, OverlappingRowGroups};
 use super::source::ParquetSource;
-use crate::codec::layout::{OFFSET_COLUMN, TableLayout};
 use crate::codec::sort;
 
 /// Yields a file's record batches in offset order. Any method may panic on a corrupt file; discard the reader after a

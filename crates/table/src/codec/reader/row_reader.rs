@@ -3,6 +3,7 @@
 use arrow::array::{AsArray as _, RecordBatch, StringArray, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::Int64Type;
+use streamcast_columnar::{ColumnJsonPrinter, TableLayout, catch_decode_panic};
 use streamcast_sys::throttle;
 
 use super::ordered::{OffsetOrderedBatch, OrderedBatchReader};
@@ -11,9 +12,6 @@ use super::plan::DECODER_BYTES;
 use super::source::ParquetSource;
 use crate::DataFile;
 use crate::codec::error::ParquetCodecError;
-use crate::codec::json::printer::ColumnJsonPrinter;
-use crate::codec::layout::TableLayout;
-use crate::panic_guard::catch_decode_panic;
 
 /// Reads the rows of one Parquet file as canonical JSON, in offset order.
 ///

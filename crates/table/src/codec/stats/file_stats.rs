@@ -5,9 +5,9 @@ use parquet::basic::Repetition;
 use parquet::file::metadata::{ParquetMetaData, RowGroupMetaData};
 use parquet::file::statistics::Statistics;
 use parquet::schema::types::{Type, TypePtr};
+use streamcast_columnar::{TableLayout, field_id, find_field};
 
 use super::bounds::{ColumnBoundValue, ColumnBounds};
-use crate::codec::layout::{TableLayout, field_id, find_field};
 use crate::{ColumnStats, DataFile};
 
 /// Builds a [`DataFile`] from a footer. `offsets` and `ts_us` are the file's inclusive minimum and maximum.

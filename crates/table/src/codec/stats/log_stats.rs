@@ -1,9 +1,9 @@
 //! Aggregates per-file column statistics into statistics for a whole log.
 
 use arrow::datatypes::{DataType, TimeUnit};
+use streamcast_columnar::{OFFSET_COLUMN, TableLayout};
 
 use super::bounds::decimal_from_be_bytes;
-use crate::codec::layout::{OFFSET_COLUMN, TableLayout};
 use crate::{ColumnStats, DataFile};
 
 /// The minimum or maximum of a column, used by readers to prune logs.

@@ -18,13 +18,12 @@ use parquet::arrow::ArrowWriter;
 use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use parquet::basic::Compression;
 use parquet::file::properties::WriterProperties;
+use streamcast_columnar::{UTC_ZONE, catch_decode_panic};
 
 use super::log_stats::{LogColumnStats, LogStatistics, StatisticValue, is_prunable};
 use crate::codec::error::ParquetCodecError;
 use crate::codec::integrity::footer;
-use crate::codec::layout::UTC_ZONE;
 use crate::codec::reader::source::ParquetSource;
-use crate::panic_guard::catch_decode_panic;
 
 /// Columns of `manifest.parquet` that identify the log described by each row. A stream column with one of these names
 /// gets no statistics.
@@ -33,9 +32,9 @@ const KEY_COLUMNS: [&str; 4] = ["log", "start_offset", "end_offset", "record_cou
 /// Encodes `manifest.parquet` with one row per log, in the given order.
 ///
 /// # Errors
-/// [`ParquetCodecError::InvalidLayout`] if Arrow or Parquet encoding fails.
+/// [`ColumnarError::InvalidLayout`] if Arrow or Parquet encoding fails.
 pub fn write_manifest_parquet(logs: &[LogStatistics]) -> Result<Vec<u8>, ParquetCodecError> {
-    let layout_error = |reason: String| ParquetCodecError::InvalidLayout(reason);
+    let layout_error = |reason: String| ColumnarError::InvalidLayout(reason);
     let batch = to_batch(logs).map_err(|error| layout_error(error.to_string()))?;
     let properties = WriterProperties::builder().set_compression(Compression::SNAPPY).build();
     let mut out = Vec::new();

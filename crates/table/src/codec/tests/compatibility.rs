@@ -4,14 +4,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arrow::datatypes::{DataType, Field, FieldRef};
+use streamcast_columnar::TableLayout;
 use streamcast_proto::Schema;
 
 use super::support::{TestRow, assert_same, read, read_file, schema, test_rows};
-use crate::codec::{
-    ParquetRowReader, ParquetSource, ParquetWriteOptions, TableLayout, first_offset_after, read_data_file,
-};
-use crate::ingest;
+use crate::codec::{ParquetRowReader, ParquetSource, ParquetWriteOptions, first_offset_after, read_data_file};
 use crate::ingest::IngestWriter;
+use crate::{StoredLayout as _, ingest};
 
 pub(crate) fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src/codec/tests/fixtures").join(name)

@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use streamcast_columnar::{RecordBatchBuilder, TableLayout};
 
 use super::support::{assert_same, canonical, path, read, read_file, schema, seal, test_rows, without_footer_checksum};
-use crate::codec::json::batch_builder::RecordBatchBuilder;
+use crate::StoredLayout as _;
 use crate::codec::reader::parquet_file::ParquetFile;
 use crate::codec::reader::plan;
 use crate::codec::{
-    ParquetRowReader, ParquetSource, ParquetWriteOptions, TableLayout, first_offset_after, merge_files, read_data_file,
+    ParquetRowReader, ParquetSource, ParquetWriteOptions, first_offset_after, merge_files, read_data_file,
     rewrite_without_rows,
 };
 

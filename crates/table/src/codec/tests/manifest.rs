@@ -2,12 +2,11 @@
 
 use arrow::datatypes::DataType;
 use bytes::Bytes;
+use streamcast_columnar::TableLayout;
 
 use super::support::{schema, seal, test_rows};
 use crate::codec::stats::log_stats::StatisticValue;
-use crate::codec::{
-    LogStatistics, ParquetWriteOptions, TableLayout, log_statistics, read_manifest_parquet, write_manifest_parquet,
-};
+use crate::codec::{LogStatistics, ParquetWriteOptions, log_statistics, read_manifest_parquet, write_manifest_parquet};
 
 #[test]
 fn log_statistics_round_trip_through_the_manifest() {

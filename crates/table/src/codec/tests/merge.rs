@@ -1,11 +1,13 @@
 //! Compaction preserves the rows of its input files.
 
+use streamcast_columnar::TableLayout;
+
 use super::support::{
     TestRow, assert_same, path, persist_all, read_file, schema, seal, test_rows, without_footer_checksum,
 };
 use crate::DataFile;
 use crate::codec::merge::verify_outputs;
-use crate::codec::{ParquetCodecError, ParquetSource, ParquetWriteOptions, TableLayout, merge_files};
+use crate::codec::{ParquetCodecError, ParquetSource, ParquetWriteOptions, merge_files};
 
 const SPECS: &str = r#"{"id":{"type":"integer"},"name":{"type":["string","null"]},
     "tags":{"type":"array","items":{"type":"number"}}}"#;

@@ -4,10 +4,10 @@ use std::fs::File;
 
 use parquet::arrow::ArrowWriter;
 use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
+use streamcast_columnar::{RecordBatchBuilder, TableLayout};
 
 use super::support::{assert_same, path, persist_all, read_file, schema, seal, test_rows};
-use crate::codec::json::batch_builder::RecordBatchBuilder;
-use crate::codec::{ParquetSource, ParquetWriteOptions, TableLayout, merge_files, read_parquet_metadata};
+use crate::codec::{ParquetSource, ParquetWriteOptions, merge_files, read_parquet_metadata};
 
 const SPECS: &str = r#"{"bids[0].price":{"type":"number"},"a b":{"type":"integer"},"A_X20b":{"type":"integer"},
     "größe":{"type":"string"},"1st":{"type":"array","items":{"type":"object","properties":{

@@ -9,14 +9,15 @@ use arrow::datatypes::Int64Type;
 use bytes::Bytes;
 use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use parquet::file::metadata::SortingColumn;
+use streamcast_columnar::TableLayout;
 
 use super::round_trip::CountingRangeReader;
 use super::support::{TestRow, assert_same, path, persist_all, read, read_file, schema, seal, test_rows};
 use crate::DataFile;
 use crate::codec::merge::batch_bytes;
 use crate::codec::{
-    ParquetRowReader, ParquetSource, ParquetWriteOptions, TableLayout, merge_files, read_arrow_bytes,
-    read_offset_ranges, read_parquet_metadata, rewrite_without_rows,
+    ParquetRowReader, ParquetSource, ParquetWriteOptions, merge_files, read_arrow_bytes, read_offset_ranges,
+    read_parquet_metadata, rewrite_without_rows,
 };
 
 const SPECS: &str = r#"{"book":{"type":"object","additionalProperties":{"type":"integer"}},

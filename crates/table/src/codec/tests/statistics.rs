@@ -3,14 +3,15 @@
 use std::cmp::Ordering;
 
 use proptest::prelude::*;
+use streamcast_columnar::TableLayout;
 use streamcast_proto::{TIMESTAMP_RANGE_MICROS, write_timestamp};
 
 use super::support::{canonical, path, persist_all, schema, seal, test_rows};
 use crate::DataFile;
 use crate::codec::stats::log_stats::StatisticValue;
 use crate::codec::{
-    ParquetSource, ParquetWriteOptions, TableLayout, log_statistics, merge_files, read_data_file,
-    read_manifest_parquet, write_manifest_parquet,
+    ParquetSource, ParquetWriteOptions, log_statistics, merge_files, read_data_file, read_manifest_parquet,
+    write_manifest_parquet,
 };
 
 /// One column of every type that has bounds.

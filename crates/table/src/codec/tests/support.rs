@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use streamcast_columnar::TableLayout;
 use streamcast_proto::json::{JsonValue, parse};
 use streamcast_proto::{Schema, push_canonical_row};
 
@@ -9,7 +10,6 @@ use crate::DataFile;
 use crate::codec::integrity::footer;
 use crate::codec::{
     FileNameFormat, JsonToParquetWriter, ParquetRowReader, ParquetSource, ParquetWriteOptions, StagedParquetFile,
-    TableLayout,
 };
 
 pub(crate) type TestRow = (i64, i64, String);

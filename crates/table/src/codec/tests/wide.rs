@@ -2,12 +2,13 @@
 
 use bytes::Bytes;
 use parquet::file::metadata::ParquetMetaDataReader;
+use streamcast_columnar::TableLayout;
 
 use super::support::{
     TestRow, assert_same, path, persist_all, read, read_file, schema, seal, test_rows, without_footer_checksum,
 };
 use crate::DataFile;
-use crate::codec::{ParquetRowReader, ParquetSource, ParquetWriteOptions, TableLayout, merge_files};
+use crate::codec::{ParquetRowReader, ParquetSource, ParquetWriteOptions, merge_files};
 
 /// Column schemas with a value template, in which `N` is replaced by a number.
 const KINDS: [(&str, &str); 6] = [

@@ -17,8 +17,7 @@ use parquet::file::properties::{
     DEFAULT_DATA_PAGE_ROW_COUNT_LIMIT, EnabledStatistics, WriterProperties, WriterVersion,
 };
 use parquet::schema::types::ColumnPath;
-
-use crate::codec::layout::{OFFSET_COLUMN, TIMESTAMP_COLUMN};
+use streamcast_columnar::{OFFSET_COLUMN, TIMESTAMP_COLUMN};
 
 /// Prefix of the `created_by` field in the footer of every Parquet file this crate writes.
 pub(crate) const CREATED_BY: &str = "streamcast-uring";

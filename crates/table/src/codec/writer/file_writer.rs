@@ -14,14 +14,15 @@ use parquet::arrow::arrow_writer::{
 use parquet::errors::ParquetError;
 use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::types::Type;
+use streamcast_columnar::TableLayout;
 use streamcast_sys::{IncrementalWritebackWriter, chown_to_parent_owner, create_dir_durable_below, throttle};
 
 use super::encodings;
 use super::staged_file::{StagedParquetFile, remove_temp_file};
+use crate::TableFileNames as _;
 use crate::codec::error::ParquetCodecError;
 use crate::codec::integrity::checksum::ChecksumWriter;
 use crate::codec::integrity::{footer, page_index};
-use crate::codec::layout::TableLayout;
 use crate::codec::stats::file_stats;
 use crate::codec::{bands, sort};
 

@@ -2,14 +2,13 @@
 
 use std::path::Path;
 
+use streamcast_columnar::{RecordBatchBuilder, TableLayout};
 use streamcast_sys::throttle;
 
 use super::file_writer::{FileNameFormat, ParquetFileWriter, ParquetWriteOptions};
 use super::staged_file::StagedParquetFile;
 use crate::DataFile;
 use crate::codec::error::ParquetCodecError;
-use crate::codec::json::batch_builder::RecordBatchBuilder;
-use crate::codec::layout::TableLayout;
 
 /// Writes canonical JSON rows to one Parquet file. Dropping the writer before it is finished deletes the file.
 #[derive(Debug)]

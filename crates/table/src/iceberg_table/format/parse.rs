@@ -2,10 +2,10 @@
 
 use std::fmt::Display;
 
+use streamcast_columnar::catch_decode_panic;
 use streamcast_sys::spawn_blocking;
 
 use crate::iceberg_table::error::TableError;
-use crate::panic_guard::catch_decode_panic;
 
 /// Runs `parse` on the blocking thread pool. An error or panic is reported as corruption of the file at `uri`.
 pub(crate) async fn parse_blocking<T: Send + 'static, E: Display + 'static>(

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use iceberg::spec::Manifest;
+use streamcast_columnar::catch_decode_panic;
+use streamcast_store::ObjectStoreClient;
 
 use super::fixture::{commit_at, file, file_names, spec, table};
 use crate::iceberg_table::format::avro;
 use crate::iceberg_table::write::commit::now_ms;
 use crate::iceberg_table::{IcebergTable, OrphanScanOptions, SnapshotExpiryOptions, TableError};
-use crate::panic_guard::catch_decode_panic;
-use streamcast_store::ObjectStoreClient;
 
 #[tokio::test]
 async fn table_without_a_hint_is_not_reported_as_missing() {

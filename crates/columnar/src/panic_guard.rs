@@ -19,7 +19,7 @@ pub fn is_catching_decode_panics() -> bool {
 
 /// Runs `work` and returns its error or panic message as a string. State that `work` touched must be discarded after a
 /// panic.
-pub(crate) fn catch_decode_panic<T, E: Display>(work: impl FnOnce() -> Result<T, E>) -> Result<T, String> {
+pub fn catch_decode_panic<T, E: Display>(work: impl FnOnce() -> Result<T, E>) -> Result<T, String> {
     let was_guarded = IS_GUARDED.replace(true);
     let outcome = catch_unwind(AssertUnwindSafe(work));
     IS_GUARDED.set(was_guarded);

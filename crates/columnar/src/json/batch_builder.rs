@@ -6,8 +6,8 @@ use arrow::array::{ArrayRef, Int64Array, RecordBatch};
 
 use super::column_builder::{ColumnBuilder, take_keeping_capacity};
 use super::scanner::{JsonCursor, JsonScanError};
-use crate::codec::error::ParquetCodecError;
-use crate::codec::layout::TableLayout;
+use crate::error::ColumnarError;
+use crate::layout::TableLayout;
 
 /// Accumulates canonical JSON rows with their offsets and timestamps into a [`RecordBatch`].
 #[derive(Debug)]
@@ -50,14 +50,12 @@ impl RecordBatchBuilder {
     /// Parses and appends one row.
     ///
     /// # Errors
-    /// [`ParquetCodecError::CorruptRow`] if `line` is not canonical JSON. The builder must then be discarded.
+    /// [`ColumnarError::CorruptRow`] if `line` is not canonical JSON. The builder must then be discarded.
     #[inline]
-    pub fn push(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> Result<(), ParquetCodecError> {
+    pub fn push(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> Result<(), ColumnarError> {
         let mut bits = self.fixed_bits;
-        let corrupt = |at: usize, reason: &str| ParquetCodecError::CorruptRow {
-            offset,
-            reason: format!("{reason} at byte {at}"),
-        };
+        let corrupt =
+            |at: usize, reason: &str| ColumnarError::CorruptRow { offset, reason: format!("{reason} at byte {at}") };
         if let Err(error) = simdutf8::compat::from_utf8(line) {
             return Err(corrupt(error.valid_up_to(), "invalid UTF-8"));
         }
@@ -83,25 +81,23 @@ impl RecordBatchBuilder {
     }
 
     /// Returns the number of buffered rows.
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.offsets.len()
     }
 
     /// Returns the estimated Arrow size of the buffered rows in bytes.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Returns the buffered rows as a batch and resets the builder.
     ///
     /// # Errors
-    /// [`ParquetCodecError::CorruptRow`] if Arrow rejects the arrays.
-    pub fn finish(&mut self) -> Result<RecordBatch, ParquetCodecError> {
+    /// [`ColumnarError::CorruptRow`] if Arrow rejects the arrays.
+    pub fn finish(&mut self) -> Result<RecordBatch, ColumnarError> {
         let first = self.offsets.first().copied().unwrap_or_default();
-        let corrupt = |error: arrow::error::ArrowError| ParquetCodecError::CorruptRow {
-            offset: first,
-            reason: error.to_string(),
-        };
+        let corrupt =
+            |error: arrow::error::ArrowError| ColumnarError::CorruptRow { offset: first, reason: error.to_string() };
         let schema = self.layout.arrow();
         let mut columns: Vec<ArrayRef> = Vec::with_capacity(schema.fields().len());
         columns.push(Arc::new(Int64Array::from(take_keeping_capacity(&mut self.offsets))));

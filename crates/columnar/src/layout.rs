@@ -1,28 +1,28 @@
 //! The columns, Arrow types and Iceberg field ids of a log's files and table (docs/internals/storage-format.md,
 //! "Parquet files").
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use arrow::datatypes::{DataType, Field, FieldRef, Fields, SchemaRef, TimeUnit};
 use streamcast_proto::{Column, ColumnDataType, Schema};
 
-use super::error::ParquetCodecError;
+use super::error::ColumnarError;
 
 /// Name of the first column of every file, which holds the row's offset.
-pub(crate) const OFFSET_COLUMN: &str = "litelink_offset";
+pub const OFFSET_COLUMN: &str = "litelink_offset";
 
 /// Name of the last column of every file, which holds the time the broker accepted the row, in microseconds.
-pub(crate) const TIMESTAMP_COLUMN: &str = "streamcast_ts";
+pub const TIMESTAMP_COLUMN: &str = "streamcast_ts";
 
 /// Arrow field metadata key for a binary column's JSON encoding (`base16` or `base64`).
-pub(crate) const ENCODING_KEY: &str = "streamcast.encoding";
+pub const ENCODING_KEY: &str = "streamcast.encoding";
 
 /// Arrow field metadata key for the unit of an epoch time column, as its schema format (`epoch-ms`).
-pub(crate) const EPOCH_UNIT_KEY: &str = "streamcast.epoch_unit";
+pub const EPOCH_UNIT_KEY: &str = "streamcast.epoch_unit";
 
 /// Arrow time zone of timestamp columns, spelled as the iceberg crate spells it for `timestamptz`.
-pub(crate) const UTC_ZONE: &str = "+00:00";
+pub const UTC_ZONE: &str = "+00:00";
 
 /// Maximum nesting depth of a column. Each level takes three levels in Iceberg's metadata JSON, whose parsers stop at
 /// 128.
@@ -38,7 +38,8 @@ const MAX_SLOT_BYTES: u64 = 64 << 20;
 /// metadata and every Parquet row group repeat them.
 const MAX_PATH_BYTES: usize = 4 << 20;
 
-const FIELD_ID_KEY: &str = parquet::arrow::PARQUET_FIELD_ID_META_KEY;
+/// Arrow field metadata key from which Parquet writers take a field's id.
+const FIELD_ID_KEY: &str = "PARQUET:field_id";
 
 /// The physical columns of a log: the offset, the declared columns and the timestamp, with Iceberg field ids.
 ///
@@ -53,22 +54,22 @@ impl TableLayout {
     /// Derives the layout for a stream schema.
     ///
     /// # Errors
-    /// [`ParquetCodecError::InvalidLayout`] if a column is nested deeper than [`MAX_TABLE_NESTING`], has a reserved
+    /// [`ColumnarError::InvalidLayout`] if a column is nested deeper than [`MAX_TABLE_NESTING`], has a reserved
     /// name, has an oversized fixed width, or is named like another field's path (`a.b` beside a struct `a` with a
     /// field `b`).
-    pub fn new(schema: &Schema) -> Result<Self, ParquetCodecError> {
+    pub fn new(schema: &Schema) -> Result<Self, ColumnarError> {
         for column in schema.columns() {
             if [OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&column.name.as_str()) {
-                return Err(ParquetCodecError::InvalidLayout(format!("column name {:?} is reserved", column.name)));
+                return Err(ColumnarError::InvalidLayout(format!("column name {:?} is reserved", column.name)));
             }
             if depth(&column.kind) > MAX_TABLE_NESTING {
-                return Err(ParquetCodecError::InvalidLayout(format!(
+                return Err(ColumnarError::InvalidLayout(format!(
                     "column {:?} is nested more than {MAX_TABLE_NESTING} levels deep",
                     column.name
                 )));
             }
             if let Some(width) = oversized_width(&column.kind) {
-                return Err(ParquetCodecError::InvalidLayout(format!(
+                return Err(ColumnarError::InvalidLayout(format!(
                     "column {:?} has a fixed width of {width} bytes, over the limit of {MAX_WIDTH_BYTES}",
                     column.name
                 )));
@@ -80,10 +81,10 @@ impl TableLayout {
         let mut last_id = 0;
         let fields = assign_field_ids(&fields.into_iter().map(Arc::new).collect(), &mut last_id);
         let arrow = Arc::new(arrow::datatypes::Schema::new(fields));
-        let layout = Self { schema: Arc::new(schema.clone()), arrow };
         // Reject a schema that Iceberg cannot represent now, rather than when its first Parquet file is written.
-        layout.iceberg_schema()?;
-        Ok(layout)
+        let mut paths = HashSet::from([OFFSET_COLUMN.to_owned(), TIMESTAMP_COLUMN.to_owned()]);
+        schema.columns().iter().try_for_each(|column| add_paths(column.name.clone(), &column.kind, &mut paths))?;
+        Ok(Self { schema: Arc::new(schema.clone()), arrow })
     }
 
     /// Derives the layout for a new log, applying extra size limits from which existing logs are exempt.
@@ -91,19 +92,19 @@ impl TableLayout {
     /// # Errors
     /// As for [`TableLayout::new`], or if the total column width or path length is too large, a field name contains
     /// NUL, or two field names differ only by case.
-    pub fn for_new_log(schema: &Schema) -> Result<Self, ParquetCodecError> {
+    pub fn for_new_log(schema: &Schema) -> Result<Self, ColumnarError> {
         if schema.slot_bits() / 8 > MAX_SLOT_BYTES {
-            return Err(ParquetCodecError::InvalidLayout(format!("total column width exceeds {MAX_SLOT_BYTES} bytes")));
+            return Err(ColumnarError::InvalidLayout(format!("total column width exceeds {MAX_SLOT_BYTES} bytes")));
         }
         if total_path_bytes(schema.columns(), 0) > MAX_PATH_BYTES {
-            return Err(ParquetCodecError::InvalidLayout(format!(
+            return Err(ColumnarError::InvalidLayout(format!(
                 "total length of the field paths exceeds {MAX_PATH_BYTES} bytes"
             )));
         }
         if let Some(name) = schema.columns().iter().find_map(|column| name_with_nul(&column.kind)) {
-            return Err(ParquetCodecError::InvalidLayout(format!("field name {name:?} contains NUL")));
+            return Err(ColumnarError::InvalidLayout(format!("field name {name:?} contains NUL")));
         }
-        schema.check_name_case().map_err(|error| ParquetCodecError::InvalidLayout(error.to_string()))?;
+        schema.check_name_case().map_err(|error| ColumnarError::InvalidLayout(error.to_string()))?;
         Self::new(schema)
     }
 
@@ -121,7 +122,7 @@ impl TableLayout {
 
     /// Returns the index of the column `name` among all columns; the offset column has index 0.
     #[must_use]
-    pub(crate) fn column_index(&self, name: &str) -> Option<usize> {
+    pub fn column_index(&self, name: &str) -> Option<usize> {
         match name {
             OFFSET_COLUMN => Some(0),
             TIMESTAMP_COLUMN => Some(self.timestamp_index()),
@@ -131,34 +132,34 @@ impl TableLayout {
 
     /// Returns the index of the timestamp column, which is the last.
     #[must_use]
-    pub(crate) fn timestamp_index(&self) -> usize {
+    pub fn timestamp_index(&self) -> usize {
         self.arrow.fields().len() - 1
     }
 
     /// Returns the Iceberg field id of the top-level column at `index`.
     #[must_use]
-    pub(crate) fn field_id(index: usize) -> i32 {
+    pub fn field_id(index: usize) -> i32 {
         index as i32 + 1
     }
 
     /// Resolves the column names in `sort_by` to column indices.
     ///
     /// # Errors
-    /// [`ParquetCodecError::InvalidLayout`] if a column is unknown or nested.
-    pub fn sort_indices(&self, sort_by: &[String]) -> Result<Vec<usize>, ParquetCodecError> {
+    /// [`ColumnarError::InvalidLayout`] if a column is unknown or nested.
+    pub fn sort_indices(&self, sort_by: &[String]) -> Result<Vec<usize>, ColumnarError> {
         sort_by
             .iter()
             .map(|name| match self.column_index(name) {
                 Some(index) if !self.arrow.field(index).data_type().is_nested() => Ok(index),
-                Some(_) => Err(ParquetCodecError::InvalidLayout(format!("cannot sort by nested column {name:?}"))),
-                None => Err(ParquetCodecError::InvalidLayout(format!("cannot sort by unknown column {name:?}"))),
+                Some(_) => Err(ColumnarError::InvalidLayout(format!("cannot sort by nested column {name:?}"))),
+                None => Err(ColumnarError::InvalidLayout(format!("cannot sort by unknown column {name:?}"))),
             })
             .collect()
     }
 
     /// Returns the declared columns and the timestamp column without field ids, as stored in `litelink.arrow_schema`.
     #[must_use]
-    pub(crate) fn application_fields(&self) -> Vec<Field> {
+    pub fn application_fields(&self) -> Vec<Field> {
         let mut fields: Vec<Field> = self.schema.columns().iter().map(plain_field).collect();
         fields.push(Field::new(TIMESTAMP_COLUMN, DataType::Int64, false));
         fields
@@ -179,6 +180,26 @@ fn depth(kind: &ColumnDataType) -> usize {
         }
         ColumnDataType::Map(element) | ColumnDataType::List(element) => 1 + depth(&element.kind),
         _ => 0,
+    }
+}
+
+/// Adds the dotted paths by which Iceberg names a field and its nested fields. They must be unique.
+fn add_paths(path: String, kind: &ColumnDataType, paths: &mut HashSet<String>) -> Result<(), ColumnarError> {
+    let mut add_child = |name: &str, kind: &ColumnDataType| add_paths(format!("{path}.{name}"), kind, paths);
+    match kind {
+        ColumnDataType::Struct(fields) => {
+            fields.as_slice().iter().try_for_each(|field| add_child(&field.name, &field.kind))?;
+        }
+        ColumnDataType::List(items) => add_child("element", &items.kind)?,
+        ColumnDataType::Map(values) => {
+            add_child("key", &ColumnDataType::String)?;
+            add_child("value", &values.kind)?;
+        }
+        _ => {}
+    }
+    match paths.replace(path) {
+        Some(path) => Err(ColumnarError::InvalidLayout(format!("two fields have the path {path:?}"))),
+        None => Ok(()),
     }
 }
 
@@ -208,7 +229,7 @@ fn name_with_nul(kind: &ColumnDataType) -> Option<&str> {
 
 /// Returns the index of the field `name`. Tries the index `expected` first, which avoids a linear search when a file's
 /// columns are in the table's order.
-pub(crate) fn find_field(fields: &Fields, name: &str, expected: usize) -> Option<usize> {
+pub fn find_field(fields: &Fields, name: &str, expected: usize) -> Option<usize> {
     if fields.get(expected).is_some_and(|field| field.name() == name) {
         return Some(expected);
     }
@@ -308,6 +329,6 @@ fn with_field_id(field: &FieldRef, data_type: DataType, id: i32) -> FieldRef {
 
 /// Returns the Iceberg field id stored in an Arrow field's metadata.
 #[must_use]
-pub(crate) fn field_id(field: &Field) -> Option<i32> {
+pub fn field_id(field: &Field) -> Option<i32> {
     field.metadata().get(FIELD_ID_KEY)?.parse().ok()
 }

@@ -16,7 +16,7 @@ use arrow::util::display::FormatOptions;
 use super::layout::{TableLayout, find_field};
 
 /// Casts a batch to `layout`, matching columns by name. Missing nullable columns are filled with nulls.
-pub(crate) fn batch(batch: &RecordBatch, layout: &TableLayout) -> Result<RecordBatch, String> {
+pub fn batch(batch: &RecordBatch, layout: &TableLayout) -> Result<RecordBatch, String> {
     let schema = layout.arrow();
     let columns = schema.fields().iter().enumerate().map(|(at, field)| {
         match find_field(batch.schema_ref().fields(), field.name(), at) {
@@ -39,12 +39,12 @@ fn missing_column(field: &Field, rows: usize) -> Result<ArrayRef, String> {
 pub(crate) type ScalarConversion<'a> = Option<&'a dyn Fn(&ArrayRef, &Field) -> Result<ArrayRef, String>>;
 
 /// Casts an array to the type of `field`, recursing into nested types.
-pub(crate) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String> {
+pub fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String> {
     array_with(array, field, None)
 }
 
 /// Like [`array()`], with a conversion of the scalar arrays.
-pub(crate) fn array_with(array: &ArrayRef, field: &Field, convert: ScalarConversion<'_>) -> Result<ArrayRef, String> {
+pub fn array_with(array: &ArrayRef, field: &Field, convert: ScalarConversion<'_>) -> Result<ArrayRef, String> {
     let from = array.data_type();
     let is_scalar =
         !from.is_nested() && !matches!(from, DataType::Null | DataType::Dictionary(..) | DataType::RunEndEncoded(..));
@@ -136,7 +136,7 @@ fn visible_items(list: &ListArray) -> Result<(OffsetBuffer<i32>, ArrayRef), Arro
 }
 
 /// Lossless cast: fails instead of producing a null or a different number. Only `f64` to `f32` may round.
-pub(crate) fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
+pub fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
     let strict = |array: &ArrayRef, to: &DataType| {
         cast_with_options(array, to, &CastOptions { safe: false, ..CastOptions::default() })
     };

@@ -4,7 +4,7 @@ use streamcast_proto::MAX_DECIMAL_PRECISION;
 
 /// The digits that one or more number literals need.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct NumberText {
+pub struct NumberText {
     integer_digits: i64,
     scale: i64,
     /// Whether the literals have neither a fraction nor an exponent.
@@ -16,7 +16,7 @@ pub(super) struct NumberText {
 
 impl NumberText {
     /// Parses a JSON number. Text with leading zeros or a plus sign is usually an identifier, and is refused.
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let unsigned = text.strip_prefix('-').unwrap_or(text);
         let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
         let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
@@ -48,7 +48,7 @@ impl NumberText {
         Some(Self { integer_digits: integer_digits.max(0), scale, is_integer, fits_i64: integer.is_some(), fits_f64 })
     }
 
-    pub(super) fn merge(self, other: Self) -> Self {
+    pub fn merge(self, other: Self) -> Self {
         Self {
             integer_digits: self.integer_digits.max(other.integer_digits),
             scale: self.scale.max(other.scale),
@@ -59,7 +59,7 @@ impl NumberText {
     }
 
     /// Returns the scale of a decimal column that holds the numbers, if there is one.
-    pub(super) fn decimal_scale(self) -> Option<i64> {
+    pub fn decimal_scale(self) -> Option<i64> {
         (self.integer_digits + self.scale <= i64::from(MAX_DECIMAL_PRECISION)).then_some(self.scale)
     }
 }

@@ -12,7 +12,7 @@ use streamcast_proto::{BinaryTextEncoding, Column, ColumnDataType, write_decimal
 
 /// Prints the values of one Arrow column as canonical JSON.
 #[derive(Debug)]
-pub(crate) struct ColumnJsonPrinter {
+pub struct ColumnJsonPrinter {
     nulls: Option<NullBuffer>,
     values: DowncastArrowArray,
 }
@@ -39,7 +39,7 @@ impl ColumnJsonPrinter {
     ///
     /// # Errors
     /// If the array has a different type.
-    pub(crate) fn for_column(column: &Column, array: &ArrayRef) -> Result<Self, String> {
+    pub fn for_column(column: &Column, array: &ArrayRef) -> Result<Self, String> {
         Self::new(&column.kind, column.nullable, array)
             .ok_or_else(|| format!("column {:?} has unexpected type {}", column.name, array.data_type()))
     }
@@ -98,7 +98,7 @@ impl ColumnJsonPrinter {
 
     /// Appends the JSON value of row `row` to `out`.
     #[inline]
-    pub(crate) fn push(&self, row: usize, out: &mut Vec<u8>) {
+    pub fn push(&self, row: usize, out: &mut Vec<u8>) {
         if self.nulls.as_ref().is_some_and(|nulls| nulls.is_null(row)) {
             out.extend_from_slice(b"null");
             return;

@@ -9,7 +9,7 @@ use arrow::ipc::{MetadataVersion, root_as_message};
 use streamcast_proto::{RowFieldIndex, RowProjection, Schema};
 
 use super::conform;
-use super::error::ParquetCodecError;
+use super::error::ColumnarError;
 use super::json::batch_builder::RecordBatchBuilder;
 use super::layout::TableLayout;
 
@@ -23,14 +23,14 @@ const ALIGNMENT_BYTES: usize = 8;
 /// timestamp, with the types of the stream's table. Cheap to clone.
 ///
 /// ```
-/// use streamcast_table::{ArrowRowEncoder, ArrowRowFormat, first_offset_in_message};
+/// use streamcast_columnar::{ArrowRowEncoder, ArrowRowFormat, first_offset_in_message};
 ///
 /// let mut encoder = ArrowRowEncoder::new(&ArrowRowFormat::new(None, None)?);
 /// encoder.push(7, 1_000, br#"{"any":"object"}"#);
 /// let mut offsets = Vec::new();
 /// encoder.flush_messages(|message| offsets.push(first_offset_in_message(message)))?;
 /// assert_eq!(offsets, [Some(7)]);
-/// # Ok::<(), streamcast_table::ParquetCodecError>(())
+/// # Ok::<(), streamcast_columnar::ColumnarError>(())
 /// ```
 #[derive(Debug, Clone)]
 pub struct ArrowRowFormat {
@@ -46,8 +46,8 @@ impl ArrowRowFormat {
     /// Creates the format for a stream's `schema`, which is `None` if the stream has none, and an optional projection.
     ///
     /// # Errors
-    /// [`ParquetCodecError::InvalidLayout`] if a table could not have these columns.
-    pub fn new(schema: Option<&Schema>, projection: Option<&RowProjection>) -> Result<Self, ParquetCodecError> {
+    /// [`ColumnarError::InvalidLayout`] if a table could not have these columns.
+    pub fn new(schema: Option<&Schema>, projection: Option<&RowProjection>) -> Result<Self, ColumnarError> {
         let layout = match projection.map_or(schema, RowProjection::schema) {
             // A projection can repeat wide columns, so it is held to the size limits of a new table.
             Some(columns) if projection.is_some() => TableLayout::for_new_log(columns)?,
@@ -85,7 +85,7 @@ impl ArrowRowFormat {
         &self.schema
     }
 
-    pub(crate) fn layout(&self) -> &TableLayout {
+    pub fn layout(&self) -> &TableLayout {
         &self.layout
     }
 
@@ -107,7 +107,7 @@ pub struct ArrowRowEncoder {
     batch_bytes: usize,
     index: RowFieldIndex,
     conformed: Vec<u8>,
-    failure: Option<ParquetCodecError>,
+    failure: Option<ColumnarError>,
 }
 
 impl ArrowRowEncoder {
@@ -156,9 +156,9 @@ impl ArrowRowEncoder {
         })
     }
 
-    fn try_push_batch(&mut self, batch: &RecordBatch, max_bytes: usize) -> Result<usize, ParquetCodecError> {
+    fn try_push_batch(&mut self, batch: &RecordBatch, max_bytes: usize) -> Result<usize, ColumnarError> {
         self.finish_rows()?;
-        let batch = conform::batch(batch, &self.format.layout).map_err(ParquetCodecError::InvalidLayout)?;
+        let batch = conform::batch(batch, &self.format.layout).map_err(ColumnarError::InvalidLayout)?;
         let (batch, bytes) = leading_rows_within(&batch, max_bytes.saturating_sub(self.batch_bytes));
         let rows = batch.num_rows();
         self.batches.extend((rows > 0).then_some(batch));
@@ -174,7 +174,7 @@ impl ArrowRowEncoder {
     }
 
     /// Moves the pending JSON rows to `batches`.
-    fn finish_rows(&mut self) -> Result<(), ParquetCodecError> {
+    fn finish_rows(&mut self) -> Result<(), ColumnarError> {
         self.failure.take().map_or(Ok(()), Err)?;
         if self.rows.len() > 0 {
             self.batch_bytes = self.bytes();
@@ -187,7 +187,7 @@ impl ArrowRowEncoder {
     ///
     /// # Errors
     /// Fails if a row or batch did not fit the format.
-    pub fn take_batch(&mut self) -> Result<Option<RecordBatch>, ParquetCodecError> {
+    pub fn take_batch(&mut self) -> Result<Option<RecordBatch>, ColumnarError> {
         self.finish_rows()?;
         self.batch_bytes = 0;
         let batches = std::mem::take(&mut self.batches);
@@ -207,7 +207,7 @@ impl ArrowRowEncoder {
     ///
     /// # Errors
     /// Fails if a row or batch did not fit the format.
-    pub fn flush_messages(&mut self, mut emit: impl FnMut(&[u8])) -> Result<(), ParquetCodecError> {
+    pub fn flush_messages(&mut self, mut emit: impl FnMut(&[u8])) -> Result<(), ColumnarError> {
         let mut unsent = Vec::from_iter(self.take_batch()?);
         while let Some(batch) = unsent.pop() {
             let mut writer = self.format.stream_writer().map_err(invalid)?;
@@ -239,8 +239,8 @@ impl ArrowStreamEncoder {
     /// Starts an IPC stream.
     ///
     /// # Errors
-    /// [`ParquetCodecError::InvalidLayout`] if Arrow cannot serialize the schema.
-    pub fn new(format: &ArrowRowFormat) -> Result<Self, ParquetCodecError> {
+    /// [`ColumnarError::InvalidLayout`] if Arrow cannot serialize the schema.
+    pub fn new(format: &ArrowRowFormat) -> Result<Self, ColumnarError> {
         Ok(Self { rows: ArrowRowEncoder::new(format), writer: format.stream_writer().map_err(invalid)? })
     }
 
@@ -253,11 +253,9 @@ impl ArrowStreamEncoder {
     ///
     /// # Errors
     /// Fails if a row or batch did not fit the format.
-    pub fn write(&mut self, batch: &RecordBatch) -> Result<(), ParquetCodecError> {
+    pub fn write(&mut self, batch: &RecordBatch) -> Result<(), ColumnarError> {
         if batch.schema_ref() != self.rows.format.schema() {
-            return Err(ParquetCodecError::InvalidLayout(
-                "a record batch has other columns than its stream".to_owned(),
-            ));
+            return Err(ColumnarError::InvalidLayout("a record batch has other columns than its stream".to_owned()));
         }
         self.rows.take_batch()?.iter().chain([batch]).try_for_each(|batch| self.writer.write(batch)).map_err(invalid)
     }
@@ -266,7 +264,7 @@ impl ArrowStreamEncoder {
     ///
     /// # Errors
     /// Fails if a row or batch did not fit the format.
-    pub fn flush_batch(&mut self) -> Result<Vec<u8>, ParquetCodecError> {
+    pub fn flush_batch(&mut self) -> Result<Vec<u8>, ColumnarError> {
         if let Some(batch) = self.rows.take_batch()? {
             self.writer.write(&batch).map_err(invalid)?;
         }
@@ -277,7 +275,7 @@ impl ArrowStreamEncoder {
     ///
     /// # Errors
     /// As for [`ArrowStreamEncoder::flush_batch`].
-    pub fn finish(mut self) -> Result<Vec<u8>, ParquetCodecError> {
+    pub fn finish(mut self) -> Result<Vec<u8>, ColumnarError> {
         let mut bytes = self.flush_batch()?;
         bytes.append(&mut self.writer.into_inner().map_err(invalid)?);
         Ok(bytes)
@@ -329,8 +327,8 @@ fn slice_bytes(array: &dyn Array) -> usize {
     }
 }
 
-fn invalid(error: ArrowError) -> ParquetCodecError {
-    ParquetCodecError::InvalidLayout(error.to_string())
+fn invalid(error: ArrowError) -> ColumnarError {
+    ColumnarError::InvalidLayout(error.to_string())
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ const SLOT_BYTES: usize = 4;
 const KEYS_PER_STEP: usize = 4096;
 
 /// Returns the expanded size in bytes of the first `rows` rows of `batch`, or `None` as soon as it exceeds `limit`.
-pub(super) fn expanded_bytes(batch: &RecordBatch, rows: usize, limit: u64) -> Option<u64> {
+pub fn expanded_bytes(batch: &RecordBatch, rows: usize, limit: u64) -> Option<u64> {
     let mut budget = ByteBudget { remaining: limit };
     batch.columns().iter().try_for_each(|column| budget.charge_values(column, 0..rows))?;
     Some(limit - budget.remaining)

@@ -16,8 +16,8 @@ use streamcast_proto::{BinaryTextEncoding, ColumnDataType, parse_decimal};
 use super::number_text::NumberText;
 use super::options::IngestOptions;
 use super::time::{TimeConverter, epoch_unit, unit_name};
-use crate::codec::conform;
-use crate::codec::layout::{TableLayout, field_id};
+use crate::conform;
+use crate::layout::{TableLayout, field_id};
 
 const NAN_WARNING: &str = "has NaN, which was loaded as null";
 const ROUNDING_WARNING: &str = "has numbers that were rounded to its floating-point type";
@@ -31,7 +31,7 @@ pub(super) struct ColumnConverter {
 }
 
 impl ColumnConverter {
-    pub(super) fn new(layout: &TableLayout, options: &IngestOptions, is_csv: bool) -> Self {
+    pub(crate) fn new(layout: &TableLayout, options: &IngestOptions, is_csv: bool) -> Self {
         let mut converter = Self { kinds: HashMap::new(), options: options.clone(), is_csv };
         for (column, field) in layout.schema().columns().iter().zip(&layout.arrow().fields()[1..]) {
             converter.add_kinds(&column.kind, field);
@@ -52,7 +52,7 @@ impl ColumnConverter {
     }
 
     /// Converts `array` to the top-level column `column`.
-    pub(super) fn convert(&self, array: &ArrayRef, column: &Field) -> Result<ArrayRef, String> {
+    pub(crate) fn convert(&self, array: &ArrayRef, column: &Field) -> Result<ArrayRef, String> {
         let convert_scalar = |array: &ArrayRef, field: &Field| match self.kinds.get(&field_id(field)) {
             Some(kind) => self
                 .convert_scalar(array.clone(), kind, field, column.name())
@@ -165,7 +165,7 @@ fn is_rounded_as_f32(value: f64) -> bool {
 }
 
 /// Marks the NaNs of a floating-point array.
-pub(super) fn find_nans(array: &ArrayRef) -> Result<BooleanArray, String> {
+pub fn find_nans(array: &ArrayRef) -> Result<BooleanArray, String> {
     Ok(match array.as_primitive_opt::<Float32Type>() {
         Some(floats) => BooleanArray::from_unary(floats, f32::is_nan),
         None => {
@@ -179,12 +179,12 @@ fn set_null(array: &ArrayRef, mask: &BooleanArray) -> Result<ArrayRef, String> {
 }
 
 /// Parses an integer, which may have a zero fraction: pandas writes `1.0` in an integer column that has nulls.
-pub(super) fn parse_integer(text: &str) -> Option<i64> {
+pub fn parse_integer(text: &str) -> Option<i64> {
     text.parse().ok().or_else(|| parse_decimal(text.as_bytes(), 19, 0).ok()?.try_into().ok())
 }
 
 /// Casts an array, and fails instead of producing a null.
-pub(super) fn cast_exact(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, String> {
+pub fn cast_exact(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, String> {
     let cast = match to {
         DataType::Utf8 => conform::cast(array, to),
         _ => cast_with_options(array, to, &CastOptions { safe: false, ..CastOptions::default() }),

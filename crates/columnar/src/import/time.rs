@@ -22,7 +22,7 @@ const DATE_BYTES: usize = 10;
 const MINUTE_BYTES: usize = 16;
 
 /// Converts the values of one time column. Errors are phrases that follow the column's name.
-pub(super) struct TimeConverter<'a> {
+pub struct TimeConverter<'a> {
     unit: EpochUnit,
     is_epoch: bool,
     column: &'a str,
@@ -32,7 +32,7 @@ pub(super) struct TimeConverter<'a> {
 
 impl<'a> TimeConverter<'a> {
     /// `kind` is `Timestamp` or `EpochTime`.
-    pub(super) fn new(kind: &ColumnDataType, column: &'a str, options: &'a IngestOptions) -> Self {
+    pub fn new(kind: &ColumnDataType, column: &'a str, options: &'a IngestOptions) -> Self {
         let (unit, is_epoch) = match kind {
             ColumnDataType::EpochTime(unit) => (*unit, true),
             _ => (EpochUnit::Microseconds, false),
@@ -41,7 +41,7 @@ impl<'a> TimeConverter<'a> {
     }
 
     /// Converts an array to `Int64` values in the column's unit.
-    pub(super) fn convert_array(&self, array: &ArrayRef) -> Result<ArrayRef, String> {
+    pub(crate) fn convert_array(&self, array: &ArrayRef) -> Result<ArrayRef, String> {
         let (array, unit) = match array.data_type() {
             DataType::Date32 | DataType::Date64 => {
                 return self.convert_array(&cast_exact(array, &DataType::Timestamp(TimeUnit::Millisecond, None))?);
@@ -73,7 +73,7 @@ impl<'a> TimeConverter<'a> {
     }
 
     /// Converts an ISO 8601 timestamp or a number to the column's unit.
-    pub(super) fn convert_text(&self, text: &str) -> Result<i64, String> {
+    pub fn convert_text(&self, text: &str) -> Result<i64, String> {
         if let Some((nanos, has_zone)) = parse_time(text, self.options.time_zone) {
             if !has_zone && self.options.time_zone.is_none() {
                 self.warn_about_utc();
@@ -116,7 +116,7 @@ impl<'a> TimeConverter<'a> {
 
 /// Parses an ISO 8601 date or timestamp to Unix nanoseconds, and returns whether the text names its zone. Text that
 /// does not is local time in `zone`, or else in UTC. Refuses leap seconds and digits beyond nanoseconds.
-pub(super) fn parse_time(text: &str, zone: Option<IngestTimeZone>) -> Option<(i128, bool)> {
+pub fn parse_time(text: &str, zone: Option<IngestTimeZone>) -> Option<(i128, bool)> {
     if text.len() == MINUTE_BYTES && text.as_bytes()[MINUTE_BYTES - 3] == b':' {
         return parse_time(&format!("{text}:00"), zone);
     }
@@ -143,7 +143,7 @@ fn from_local(nanos: i128, zone: Tz) -> Option<i128> {
 }
 
 /// Whether text that [`parse_time`] accepts has a time of day.
-pub(super) fn has_time_of_day(text: &str) -> bool {
+pub fn has_time_of_day(text: &str) -> bool {
     text.len() > DATE_BYTES
 }
 

@@ -10,15 +10,15 @@ use arrow::datatypes::{DataType, Field, FieldRef, Float32Type, Float64Type, Sche
 use arrow::util::display::{ArrayFormatter, FormatOptions};
 use streamcast_proto::{PublishFrameFormat, PublishFrameParser};
 
+use super::batches::{BulkLoadRowBatch, IngestChunkError, SourceBatches};
 use super::convert::{ColumnConverter, cast_exact};
 use super::error::{InputFileError, abbreviate};
 use super::options::IngestOptions;
-use super::source::{BulkLoadRowBatch, IngestChunkError, SourceBatches};
-use crate::codec::layout::{OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout};
+use crate::layout::{OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout};
 
 /// Returns, for each column of a file that is an unnamed pandas index, the name of the stream column that stores it:
 /// `index`, then `index_1` and so on, skipping names that the file uses.
-pub(super) fn index_column_names(file: &Schema) -> Vec<Option<String>> {
+pub fn index_column_names(file: &Schema) -> Vec<Option<String>> {
     let names = (0..).map(|level| if level == 0 { "index".to_owned() } else { format!("index_{level}") });
     let mut unused = names.filter(|name| file.fields().find(name).is_none());
     let is_index = |name: &str| name.is_empty() || name.starts_with("__index_level_");
@@ -26,7 +26,7 @@ pub(super) fn index_column_names(file: &Schema) -> Vec<Option<String>> {
 }
 
 /// Casts the record batches of an input file to a layout's declared columns and validates their values.
-pub(super) struct BatchValidator {
+pub struct BatchValidator {
     /// For each column of the stream's schema, its Arrow field and its index in the input file, if it is there.
     columns: Vec<(FieldRef, Option<usize>)>,
     /// The file's unnamed index columns that are not loaded. They may only hold integers, which are row numbers.
@@ -37,11 +37,7 @@ pub(super) struct BatchValidator {
 
 impl BatchValidator {
     /// Matches the columns of `source` with those of `layout` by name.
-    pub(super) fn new(
-        layout: &TableLayout,
-        source: &SourceBatches,
-        options: &IngestOptions,
-    ) -> Result<Self, InputFileError> {
+    pub fn new(layout: &TableLayout, source: &SourceBatches, options: &IngestOptions) -> Result<Self, InputFileError> {
         let mismatch = |reason: String| Err(InputFileError::ColumnMismatch(reason));
         let (schema, mut positions, mut skipped_indexes) = (layout.schema(), HashMap::new(), Vec::new());
         for (position, (field, index_name)) in
@@ -84,7 +80,7 @@ impl BatchValidator {
     }
 
     /// Casts and validates a record batch from an input file.
-    pub(super) fn validate(&self, batch: &RecordBatch) -> Result<BulkLoadRowBatch, IngestChunkError> {
+    pub fn validate(&self, batch: &RecordBatch) -> Result<BulkLoadRowBatch, IngestChunkError> {
         self.convert(batch).map_err(|reason| match self.find_invalid_row(batch) {
             Some((row, reason)) => IngestChunkError::InvalidRow(row, reason),
             None => IngestChunkError::Unreadable(reason),

@@ -10,13 +10,13 @@ use arrow::ipc::{self, Type};
 use flatbuffers::VerifierOptions;
 use streamcast_proto::{PublishFrameError, canonical_size_limit};
 
+use super::batches::{IngestChunkError, SourceBatches};
 use super::expanded_size::expanded_bytes;
 use super::options::IngestOptions;
-use super::source::{IngestChunkError, SourceBatches};
 use super::validate::BatchValidator;
-use crate::codec::ipc_encoder::ArrowRowFormat;
-use crate::codec::json::printer::ColumnJsonPrinter;
-use crate::codec::layout::TableLayout;
+use crate::ipc_encoder::ArrowRowFormat;
+use crate::json::printer::ColumnJsonPrinter;
+use crate::layout::TableLayout;
 use crate::panic_guard::catch_decode_panic;
 
 /// Key in the schema's metadata of the sequence number of the first row.

@@ -1,0 +1,11 @@
+//! Converts Arrow data from files and clients to the columns of a stream, and validates it like published rows.
+
+pub(crate) mod batches;
+pub(crate) mod convert;
+pub(crate) mod error;
+pub(crate) mod expanded_size;
+pub(crate) mod message;
+pub(crate) mod number_text;
+pub(crate) mod options;
+pub(crate) mod time;
+pub(crate) mod validate;
