@@ -71,7 +71,7 @@ impl CommitToShardsDispatcher {
     fn refresh_table(&mut self) {
         if self.shared_table.refresh(&mut self.version, &mut self.table) {
             let new = &self.table.entries()[self.streams.len()..];
-            self.streams.extend(new.iter().map(|stream| (load_end_offset(&stream.counters.end_offset), Vec::new())));
+            self.streams.extend(new.iter().map(|stream| (load_end_offset(&stream.shared.end_offset), Vec::new())));
         }
     }
 

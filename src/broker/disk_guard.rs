@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use streamcast_sys::{BrokerTelemetry, DiskSpace, StreamCounters, grow_disk_reserve, should_log_blocker};
+use streamcast_sys::{DiskSpace, ProcessState, SharedStreamState, grow_disk_reserve, should_log_blocker};
 
 use crate::config::DiskConfig;
 
@@ -33,14 +33,14 @@ impl DiskGuard {
     pub(crate) fn start(
         root: PathBuf,
         config: DiskConfig,
-        telemetry: Arc<BrokerTelemetry>,
+        process: Arc<ProcessState>,
         init_thread: impl FnOnce() + Send + 'static,
     ) -> std::io::Result<Self> {
-        let mut monitor = DiskMonitor { root, config, telemetry, charges: SpaceCharges::default() };
+        let mut monitor = DiskMonitor { root, config, process, charges: SpaceCharges::default() };
         let mut interval = monitor.sample();
         let (stop, stopped) = mpsc::channel();
         std::thread::Builder::new().name("sc-disk".to_owned()).spawn(move || {
-            let _panic_guard = monitor.telemetry.panic_monitor.guard("the disk guard");
+            let _panic_guard = monitor.process.panic_monitor.guard("the disk guard");
             init_thread();
             while stopped.recv_timeout(interval) == Err(mpsc::RecvTimeoutError::Timeout) {
                 interval = monitor.sample();
@@ -53,7 +53,7 @@ impl DiskGuard {
 struct DiskMonitor {
     root: PathBuf,
     config: DiskConfig,
-    telemetry: Arc<BrokerTelemetry>,
+    process: Arc<ProcessState>,
     charges: SpaceCharges,
 }
 
@@ -64,7 +64,7 @@ impl DiskMonitor {
         let Some(space) = DiskSpace::measure(&self.root).ok().filter(|space| space.total_bytes > 0) else {
             return MAX_INTERVAL;
         };
-        let mut streams = self.telemetry.streams();
+        let mut streams = self.process.streams();
         streams.retain(|stream| stream.durable);
         let largest_bytes = streams.iter().map(|stream| stream.lake.file_bytes.load(Relaxed)).max().unwrap_or(0);
         let reserve_bytes = self.config.reserve_bytes(space.total_bytes, largest_bytes);
@@ -73,7 +73,7 @@ impl DiskMonitor {
         // Refill only if an operation would not release the reserve again.
         let refills = space.reserve_bytes < reserve_bytes && headroom >= reserve_bytes;
         let is_refilled = refills && self.refill(reserve_bytes);
-        let disk = &self.telemetry.disk;
+        let disk = &self.process.disk;
         disk.free_bytes.store(if is_refilled { headroom } else { space.free_bytes }, Relaxed);
         disk.reserve_bytes.store(if is_refilled { reserve_bytes } else { space.reserve_bytes }, Relaxed);
 
@@ -113,9 +113,9 @@ struct SpaceAccount {
 impl SpaceCharges {
     /// Charges the streams for their commits since the last call and updates their refusal. Returns whether any stream
     /// is refused.
-    fn update(&mut self, streams: &[Arc<StreamCounters>], headroom: u64, low_bytes: u64) -> bool {
+    fn update(&mut self, streams: &[Arc<SharedStreamState>], headroom: u64, low_bytes: u64) -> bool {
         self.peak_bytes = self.peak_bytes.max(headroom).min(low_bytes);
-        let account = |stream: &Arc<StreamCounters>| {
+        let account = |stream: &Arc<SharedStreamState>| {
             let committed_bytes = stream.frame_bytes_total.load(Relaxed);
             let before = self.accounts.get(&stream.generation);
             let (charged_to, charge) = before.map_or((0, 0.0), |it| (it.committed_bytes, it.charge_bytes));
@@ -132,12 +132,12 @@ impl SpaceCharges {
         for (stream, mut account) in streams.iter().zip(accounts) {
             account.charge_bytes *= scale;
             self.accounts.insert(stream.generation, account);
-            let was_refused = stream.is_refused_for_space.load(Relaxed);
+            let was_refused = stream.status.get().is_refused_for_space;
             // Hysteresis: a refused stream resumes at half the charge that stopped it.
             let allowance = headroom as f64 / if was_refused { 4.0 } else { 2.0 };
             let is_refused = headroom < low_bytes && account.charge_bytes >= allowance;
             if is_refused != was_refused {
-                stream.is_refused_for_space.store(is_refused, Relaxed);
+                stream.status.update(|status| status.is_refused_for_space = is_refused);
                 log_change(&stream.name, is_refused, headroom);
             }
             is_refusing |= is_refused;
@@ -163,12 +163,12 @@ mod tests {
 
     struct Fixture {
         charges: SpaceCharges,
-        streams: [Arc<StreamCounters>; 2],
+        streams: [Arc<SharedStreamState>; 2],
     }
 
     impl Fixture {
         fn new() -> Self {
-            let streams = ["fast", "slow"].map(|name| Arc::new(StreamCounters::new(name, true, Some(1))));
+            let streams = ["fast", "slow"].map(|name| Arc::new(SharedStreamState::new(name, true, Some(1))));
             let mut fixture = Self { charges: SpaceCharges::default(), streams };
             assert_eq!(fixture.sample([1_000_000, 1_000_000], LOW), [false, false]);
             fixture
@@ -180,7 +180,7 @@ mod tests {
                 stream.frame_bytes_total.fetch_add(bytes, Relaxed);
             }
             let is_refusing = self.charges.update(&self.streams, headroom, LOW);
-            let refused = self.streams.each_ref().map(|stream| stream.is_refused_for_space.load(Relaxed));
+            let refused = self.streams.each_ref().map(|stream| stream.status.get().is_refused_for_space);
             assert_eq!(is_refusing, refused.contains(&true));
             refused
         }

@@ -37,7 +37,7 @@ use streamcast_streams::{
     new_registry, recover_registry,
 };
 use streamcast_sys::{
-    BackgroundNiceLevel, BrokerTelemetry, NodeStatus, ThreadCpuAssignment, Watched, enable_throttle,
+    BackgroundNiceLevel, NodeStatus, ProcessState, ThreadCpuAssignment, Watched, enable_throttle,
     lower_thread_priority, try_pin_current_thread,
 };
 
@@ -69,7 +69,7 @@ pub(crate) struct RunningBroker {
     addresses: Vec<SocketAddr>,
     plan: ThreadCpuAssignment,
     node: Arc<Watched<NodeStatus>>,
-    telemetry: Arc<BrokerTelemetry>,
+    process: Arc<ProcessState>,
     http: HttpServerHandle,
     peers: Vec<ShardHandle<SessionInboxMessage>>,
     threads: Vec<ShardThread>,
@@ -109,12 +109,12 @@ impl RunningBroker {
             let problem = ConfigErrorKind::InvalidRelay("only the commands `serve` and `relay` can run a relay");
             return Err(ConfigValueError::new(ConfigKey::Relay, &problem).into());
         }
-        let ProcessSetup { config, plan, telemetry, authenticator, ktls, certificates, credential_watcher, sockets } =
+        let ProcessSetup { config, plan, process, authenticator, ktls, certificates, credential_watcher, sockets } =
             ProcessSetup::new(config, &host)?;
         let (config, shards) = (&config, plan.shards.len());
         let reader_threads = limits::reader_threads(config, &plan);
         let RecoveredRoot { journal, replication, lake, storage_faults, failures, managed, recorded, streams: built } =
-            RecoveredRoot::open(config, &host, (&sockets, certificates.is_some()), &plan, &telemetry)?;
+            RecoveredRoot::open(config, &host, (&sockets, certificates.is_some()), &plan, &process)?;
         let (root, path) = (journal.root().to_owned(), journal.path().to_owned());
         let readers = ReaderPool::start(
             &path,
@@ -124,12 +124,12 @@ impl RunningBroker {
                 let plan = plan.clone();
                 move || enter_background(&plan, BackgroundNiceLevel::Replay)
             },
-            Arc::clone(&telemetry),
+            Arc::clone(&process),
         )?;
         let (peers, inboxes) = create_inboxes(shards).map_err(BrokerError::ThreadSpawn)?;
         let senders: Vec<_> = peers.iter().map(|peer| peer.inbox.clone()).collect();
         let StartupStreams { table, console_index: console } = built;
-        let table = Arc::new(SharedServedStreams::new(table).with_memory_budget(&telemetry.memory));
+        let table = Arc::new(SharedServedStreams::new(table).with_memory_budget(&process.memory));
         let waiters = CommitWaiters::default();
         let dispatcher = CommitToShardsDispatcher::new(
             Arc::clone(&table),
@@ -137,30 +137,29 @@ impl RunningBroker {
             config.memory.max_inbox_bytes(),
             waiters.clone(),
         );
-        let writer = journal.start(Box::new(dispatcher), Arc::clone(&telemetry), Some(plan.writer))?;
-        let seek =
-            start_seek_service(&table, &readers, &writer, &plan, &telemetry).map_err(BrokerError::ThreadSpawn)?;
+        let writer = journal.start(Box::new(dispatcher), Arc::clone(&process), Some(plan.writer))?;
+        let seek = start_seek_service(&table, &readers, &writer, &plan, &process).map_err(BrokerError::ThreadSpawn)?;
         let cores = plan.background.clone();
-        let disk_guard = DiskGuard::start(root.clone(), config.disk, Arc::clone(&telemetry), move || {
+        let disk_guard = DiskGuard::start(root.clone(), config.disk, Arc::clone(&process), move || {
             try_pin_current_thread(&cores);
         })
         .map_err(BrokerError::ThreadSpawn)?;
         let registry = new_registry(config);
         if !replication.as_ref().is_some_and(ReplicationNode::is_follower) {
             registry.load(Box::new(writer.handle()))?;
-            lake.start(writer.sender(), Arc::clone(&telemetry));
+            lake.start(writer.sender(), Arc::clone(&process));
         }
 
         let parts = StreamManagerParts {
             table: Arc::clone(&table),
             jobs: writer.sender(),
             inboxes: senders.clone(),
-            telemetry: Arc::clone(&telemetry),
+            process: Arc::clone(&process),
             readers: readers.handle(),
             lake: Arc::clone(&lake),
             registry: registry.clone(),
             waiters: waiters.clone(),
-            node: Arc::clone(&telemetry.node),
+            node: Arc::clone(&process.node),
             replication: replication.as_ref().map(|node| node.state() as _),
         };
         let streams = Arc::new(StreamManager::new(config.clone(), parts));
@@ -182,7 +181,7 @@ impl RunningBroker {
         security::load_group_secret(config, &authenticator)?;
         let security = (&authenticator, &certificates, ktls);
         let http =
-            start_http(config, &registry, &telemetry, &plan, &peers, security, (Some(&*services), &host.http, router))?;
+            start_http(config, &registry, &process, &plan, &peers, security, (Some(&*services), &host.http, router))?;
         let handle = BrokerHandle::new(BrokerLink {
             address: sockets.addresses[0],
             control_address: sockets.control_address(),
@@ -193,15 +192,15 @@ impl RunningBroker {
             waiters,
             inboxes: senders.clone(),
             max_inbox_bytes: config.memory.max_inbox_bytes(),
-            telemetry: Arc::clone(&telemetry),
+            process: Arc::clone(&process),
         });
         // Bind the socket before clients can connect, so that a command that follows them waits instead of failing.
         let admin_socket = AdminSocketPath::open(&root).and_then(|socket| Ok((socket.bind()?, socket)));
         let mut broker = Self {
             addresses: sockets.addresses.clone(),
             plan,
-            node: Arc::clone(&telemetry.node),
-            telemetry,
+            node: Arc::clone(&process.node),
+            process,
             http,
             peers,
             threads: Vec::new(),
@@ -237,7 +236,7 @@ impl RunningBroker {
         }
         broker.http.set_ready();
         let address = broker.address();
-        let streams = broker.telemetry.streams().iter().filter(|stream| !is_internal_stream(&stream.name)).count();
+        let streams = broker.process.streams().iter().filter(|stream| !is_internal_stream(&stream.name)).count();
         let is_empty = streams == 0 && broker.streams.failed_streams().is_empty() && !broker.streams.is_follower();
         if is_empty && broker.host.is_dedicated_process {
             tracing::warn!(
@@ -291,12 +290,12 @@ impl RunningBroker {
             relay: None,
             compression: config.compression,
             max_shard_filter_bytes: config.memory.max_shard_filter_bytes(),
-            telemetry: Arc::clone(&self.telemetry),
+            process: Arc::clone(&self.process),
         };
         let launcher = ShardLauncher {
             config,
             plan: &self.plan,
-            telemetry: &self.telemetry,
+            process: &self.process,
             peers: &self.peers,
             http: &self.http,
             is_tls: self.certificates.is_some(),
@@ -307,12 +306,12 @@ impl RunningBroker {
 
     /// Starts the streams declared through the control API, and the threads that start and stop streams from now on.
     fn start_stream_control(&self) -> Result<(), BrokerError> {
-        let (plan, panic_guard) = (self.plan.clone(), self.telemetry.panic_monitor.guard("the registry"));
+        let (plan, panic_guard) = (self.plan.clone(), self.process.panic_monitor.guard("the registry"));
         recover_registry(&self.streams, move || {
             enter_background(&plan, BackgroundNiceLevel::Lowest);
             panic_guard
         })?;
-        let (plan, panic_guard) = (self.plan.clone(), self.telemetry.panic_monitor.guard("the stream supervisor"));
+        let (plan, panic_guard) = (self.plan.clone(), self.process.panic_monitor.guard("the stream supervisor"));
         self.streams.start_supervisor(move || {
             enter_background(&plan, BackgroundNiceLevel::Maintenance);
             panic_guard
@@ -387,12 +386,11 @@ fn start_seek_service(
     readers: &ReaderPool,
     writer: &JournalWriter,
     plan: &ThreadCpuAssignment,
-    telemetry: &BrokerTelemetry,
+    process: &ProcessState,
 ) -> std::io::Result<SeekService> {
-    let (table, plan, panic_guard) =
-        (Arc::clone(table), plan.clone(), telemetry.panic_monitor.guard("the seek thread"));
+    let (table, plan, panic_guard) = (Arc::clone(table), plan.clone(), process.panic_monitor.guard("the seek thread"));
     let indexes = move || table.current().served().filter_map(|stream| stream.key_index.clone()).collect();
-    SeekService::start(readers.handle(), writer.sender(), Arc::clone(&telemetry.memory), indexes, move || {
+    SeekService::start(readers.handle(), writer.sender(), Arc::clone(&process.memory), indexes, move || {
         enter_background(&plan, BackgroundNiceLevel::Replay);
         panic_guard
     })

@@ -35,11 +35,11 @@
 //! use std::time::Duration;
 //!
 //! use streamcast_api::{HttpSettings, start_http_server};
-//! use streamcast_sys::BrokerTelemetry;
+//! use streamcast_sys::ProcessState;
 //!
 //! // A broker would pass upgraded WebSocket connections back to a shard here.
 //! let settings = HttpSettings::new(Arc::new(|_socket, _request, _unread, _tls| {}));
-//! let server = start_http_server(settings, Arc::new(BrokerTelemetry::new(1)), || {})?;
+//! let server = start_http_server(settings, Arc::new(ProcessState::new(1)), || {})?;
 //!
 //! let listener = TcpListener::bind("127.0.0.1:0")?;
 //! let mut client = TcpStream::connect(listener.local_addr()?)?;

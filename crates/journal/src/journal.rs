@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use rusqlite::Connection;
 use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata};
-use streamcast_sys::{BrokerTelemetry, ShardWriterYieldFlags, StreamCounters};
+use streamcast_sys::{ProcessState, ShardWriterYieldFlags, SharedStreamState};
 
 use super::error::JournalError;
 use super::settings::JournalSettings;
@@ -45,7 +45,7 @@ pub struct Journal {
     pub(super) last_ts_us: HashMap<u32, i64>,
     /// Ids of the streams declared without group commit.
     ungrouped_streams: Vec<u32>,
-    counters: HashMap<u32, Arc<StreamCounters>>,
+    shared: HashMap<u32, Arc<SharedStreamState>>,
     core: Arc<ShardWriterYieldFlags>,
     /// Counted on first use, because the table may not exist until the format is migrated.
     receipts: Option<IdempotencyReceiptCounter>,
@@ -93,7 +93,7 @@ pub fn open_journal_for_repair(root: &Path, settings: JournalSettings) -> Result
         ids: HashMap::new(),
         last_ts_us: HashMap::new(),
         ungrouped_streams: Vec::new(),
-        counters: HashMap::new(),
+        shared: HashMap::new(),
         core: Arc::default(),
         receipts: None,
         link: ReplicationLink::default(),
@@ -205,9 +205,9 @@ impl Journal {
         Ok(record)
     }
 
-    /// Registers the metrics that the writer updates for a stream.
-    pub fn attach_counters(&mut self, stream: u32, counters: Arc<StreamCounters>) {
-        self.counters.insert(stream, counters);
+    /// Registers the shared state that the writer updates for a stream.
+    pub fn attach_state(&mut self, stream: u32, shared: Arc<SharedStreamState>) {
+        self.shared.insert(stream, shared);
     }
 
     /// Starts the writer thread, pinned to `core` if given. The writer reports its results to `sink`.
@@ -217,30 +217,30 @@ impl Journal {
     pub fn start(
         mut self,
         sink: Box<dyn CommitResultListener>,
-        telemetry: Arc<BrokerTelemetry>,
+        process: Arc<ProcessState>,
         core: Option<usize>,
     ) -> Result<JournalWriter, JournalError> {
         let validators = self.validators()?;
         let receipts = self.take_receipt_counter()?;
         let fail = |source| JournalError::sql("find the first row", &self.path, source);
         for record in &self.streams {
-            if let Some(counters) = self.counters.get(&record.id) {
-                init_row_counters(&self.connection, record, counters).map_err(fail)?;
+            if let Some(shared) = self.shared.get(&record.id) {
+                init_row_state(&self.connection, record, shared).map_err(fail)?;
             }
         }
         let store = JournalWriteConnection::new(self.connection, self.path, self.settings, receipts, self.link)?;
         let streams = self.streams.iter().map(|record| {
             let last_ts_us = self.last_ts_us.get(&record.id).copied();
             let group_commit = !self.ungrouped_streams.contains(&record.id);
-            let counters = self.counters.get(&record.id).cloned();
+            let shared = self.shared.get(&record.id).cloned();
             let (version, source) = validators.get(&record.id).cloned().unwrap_or_default();
             WriterStreamState {
                 validator: StoredValidator { version, source: source.map(Into::into) },
-                ..WriterStreamState::new(record, last_ts_us, group_commit, counters)
+                ..WriterStreamState::new(record, last_ts_us, group_commit, shared)
             }
         });
         let streams = streams.collect();
-        JournalWriter::start(self.lock, store, (self.streams, streams), sink, telemetry, core, self.core)
+        JournalWriter::start(self.lock, store, (self.streams, streams), sink, process, core, self.core)
     }
 
     /// Version and expression of each recorded validator, by stream id.
@@ -316,13 +316,13 @@ impl JournalAccess for Journal {
 }
 
 /// Initialises a stream's metrics with the offset range of its rows in the journal, and the time of its last row.
-pub(super) fn init_row_counters(
+pub(super) fn init_row_state(
     connection: &Connection,
     record: &JournalStreamMetadata,
-    counters: &StreamCounters,
+    shared: &SharedStreamState,
 ) -> rusqlite::Result<()> {
     let first = eviction::first_stored_offset(connection, record.id)?;
-    counters.lake.set_evicted_end(first.unwrap_or(record.end_offset));
+    shared.lake.set_evicted_end(first.unwrap_or(record.end_offset));
     let rows_end = holes::TrailingOffsetHoleCache::default().rows_end(connection, record.id, record.end_offset)?;
     counters.note_erased_tail(rows_end, record.end_offset);
     // If the stream ends with an erasure, its recorded timestamp is that of the erasure and not of a row.
@@ -334,6 +334,6 @@ pub(super) fn init_row_counters(
     let ends_with_row = rows_end == record.end_offset;
     counters.note_stored_row(connection.query_row(&sql, (record.id, ends_with_row), |row| row.get(0))?);
     counters.set_offset_gaps(holes::gaps(connection, record.id)?);
-    counters.gap_end.store(holes::gap_end(connection, record.id)?, std::sync::atomic::Ordering::Relaxed);
+    shared.gap_end.store(holes::gap_end(connection, record.id)?, std::sync::atomic::Ordering::Relaxed);
     Ok(())
 }

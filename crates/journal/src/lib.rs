@@ -41,7 +41,7 @@
 //!     open_journal,
 //! };
 //! use streamcast_proto::{RowBatch, DurableStreamSpec};
-//! use streamcast_sys::BrokerTelemetry;
+//! use streamcast_sys::ProcessState;
 //!
 //! struct Outcomes(mpsc::Sender<AppendOutcome>);
 //!
@@ -75,7 +75,7 @@
 //! let path = journal.path().to_owned();
 //!
 //! let (sender, outcomes) = mpsc::channel();
-//! let writer = journal.start(Box::new(Outcomes(sender)), Arc::new(BrokerTelemetry::new(1)), None)?;
+//! let writer = journal.start(Box::new(Outcomes(sender)), Arc::new(ProcessState::new(1)), None)?;
 //! let append = AppendRequest {
 //!     stream: stream.id,
 //!     generation: 0,

@@ -12,7 +12,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, bounded, unbounded};
 use streamcast_proto::{
     CommitProof, DIGEST_RUN_ID, JournalStreamMetadata, PublisherProcessIdentity, PublisherSequenceMark,
 };
-use streamcast_sys::{BrokerTelemetry, ShardWriterYieldFlags, now_us, request_time_slice, try_pin_current_thread};
+use streamcast_sys::{ProcessState, ShardWriterYieldFlags, now_us, request_time_slice, try_pin_current_thread};
 
 use self::collect::WriterJobOrStop;
 use self::commit_delay::GroupCommitDelay;
@@ -78,7 +78,7 @@ impl JournalWriter {
         store: JournalWriteConnection,
         (records, streams): (Vec<JournalStreamMetadata>, Vec<WriterStreamState>),
         sink: Box<dyn CommitResultListener>,
-        telemetry: Arc<BrokerTelemetry>,
+        process: Arc<ProcessState>,
         core: Option<usize>,
         shared_core: Arc<ShardWriterYieldFlags>,
     ) -> Result<Self, JournalError> {
@@ -93,7 +93,7 @@ impl JournalWriter {
         let backlog = VecDeque::new();
         let (evictions, commit_delay) = (EvictionScheduler::default(), GroupCommitDelay::default());
         let waiter = YieldingQueueReceiver::new(store.settings.has_own_core).with_busy_poll(store.settings.busy_poll);
-        telemetry.writer.receipts.store(store.receipt_count(), Relaxed);
+        process.metrics.writer.receipts.store(store.receipt_count(), Relaxed);
         let worker = WriterThread {
             store,
             checkpointer,
@@ -102,7 +102,7 @@ impl JournalWriter {
             streams,
             index,
             sink,
-            telemetry,
+            process,
             queue,
             backlog,
             validating: HashMap::new(),
@@ -207,7 +207,7 @@ struct WriterThread {
     streams: Vec<WriterStreamState>,
     index: HashMap<u32, usize>,
     sink: Box<dyn CommitResultListener>,
-    telemetry: Arc<BrokerTelemetry>,
+    process: Arc<ProcessState>,
     queue: Receiver<WriterMessage>,
     /// Received jobs that have not been collected into a group yet.
     backlog: VecDeque<WriterJob>,
@@ -252,7 +252,7 @@ impl WriterThread {
             if self.evictions.is_due() {
                 self.evict();
             }
-            let backlog_bytes = self.telemetry.writer.seal_backlog_bytes.load(Relaxed);
+            let backlog_bytes = self.process.load.seal_backlog_bytes.load(Relaxed);
             if backlog_bytes > 0 {
                 std::thread::sleep(throttle_pause(started.elapsed(), backlog_bytes));
             }
@@ -321,7 +321,7 @@ impl WriterThread {
                     let Some(index) = self.index.get(&append.stream).copied().filter(is_accepted) else {
                         // The stream's queue gauges were dropped when it stopped, so only the broker-wide gauge is
                         // decremented.
-                        self.telemetry.writer.queued_bytes.fetch_sub(append.rows.body.len() as i64, Relaxed);
+                        self.process.load.queued_bytes.fetch_sub(append.rows.body.len() as i64, Relaxed);
                         shared_plan.reject(append.token, append.stream, STREAM_STOPPED_MESSAGE.to_owned());
                         continue;
                     };
@@ -463,10 +463,10 @@ impl WriterThread {
         };
         let elapsed = started.elapsed();
         self.release_queue_credit(credits);
-        let counters = &self.telemetry.writer;
+        let counters = &self.process.metrics.writer;
         match committed {
             Ok(proof) => {
-                counters.commits_total.fetch_add(1, Relaxed);
+                self.process.load.commits_total.fetch_add(1, Relaxed);
                 counters.frames_total.fetch_add(plan.stored_frames() as u64, Relaxed);
                 counters.commit_us.record(elapsed.as_micros() as u64);
                 self.deliver(plan, &proof);
@@ -484,9 +484,9 @@ impl WriterThread {
     /// Subtracts finished appends from the queue gauges that drive backpressure.
     fn release_queue_credit(&self, credits: &[QueuedAppendSize]) {
         for credit in credits {
-            self.telemetry.writer.queued_bytes.fetch_sub(credit.bytes as i64, Relaxed);
-            if let Some(counters) = &self.streams[credit.stream].counters {
-                counters.queued_rows.fetch_sub(credit.rows as i64, Relaxed);
+            self.process.load.queued_bytes.fetch_sub(credit.bytes as i64, Relaxed);
+            if let Some(shared) = &self.streams[credit.stream].shared {
+                shared.queued_rows.fetch_sub(credit.rows as i64, Relaxed);
             }
         }
     }
@@ -511,8 +511,8 @@ impl WriterThread {
             self.high_watermarks.record(state.id, state.tag, state.end.durable());
         }
         let rows: u64 = batches.iter().map(|batch| u64::from(batch.count())).sum();
-        self.telemetry.writer.rows_total.fetch_add(rows, Relaxed);
-        self.telemetry.writer.group_rows.record(rows);
+        self.process.metrics.writer.rows_total.fetch_add(rows, Relaxed);
+        self.process.metrics.writer.group_rows.record(rows);
         let bytes = batches.iter().map(|batch| batch.rows.body.len() as u64).sum();
         self.evictions.record_commit(batches.len(), bytes);
         let announce = |batch: UncommittedRowBatch| {
@@ -594,7 +594,7 @@ impl WriterThread {
         if action == CheckpointAction::FinishInline {
             self.checkpointer.record_inline_checkpoint(self.store.checkpoint(), &self.store.settings);
         }
-        let counters = &self.telemetry.writer;
+        let counters = &self.process.metrics.writer;
         counters.wal_bytes.store(pages * page_bytes, Relaxed);
         counters.checkpoints_total.store(self.checkpointer.checkpoint_count(), Relaxed);
         counters.receipts.store(self.store.receipt_count(), Relaxed);

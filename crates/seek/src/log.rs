@@ -8,7 +8,7 @@ use streamcast_journal::{
     AdminJob, ErasureQuery, RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest, RowPage, WriterJob,
 };
 use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest};
-use streamcast_sys::{StreamCounters, throttle};
+use streamcast_sys::{SharedStreamState, throttle};
 use tokio::sync::oneshot;
 
 use crate::error::SeekError;
@@ -30,7 +30,7 @@ const MAX_WINDOW_ROWS: u64 = 1_024_000;
 pub struct StreamLog {
     pub(crate) seek: SeekHandle,
     pub(crate) stream: u32,
-    pub(crate) counters: Arc<StreamCounters>,
+    pub(crate) shared: Arc<SharedStreamState>,
 }
 
 /// Creates a callback for another thread, and the receiver of its argument.
@@ -43,12 +43,12 @@ fn callback<T: Send + 'static>() -> (Box<dyn FnOnce(T) + Send>, oneshot::Receive
 impl StreamLog {
     /// Offset after the last committed row.
     pub(crate) fn end(&self) -> i64 {
-        self.counters.end_offset.load(Acquire)
+        self.shared.end_offset.load(Acquire)
     }
 
     /// Waits for a reply. It is discarded if the stream is stopping, because its Parquet files then appear to be gone.
     async fn reply<T>(&self, receiver: oneshot::Receiver<T>) -> Result<T, SeekError> {
-        receiver.await.ok().filter(|_| !self.counters.is_stopping.load(SeqCst)).ok_or(SeekError::Stopping)
+        receiver.await.ok().filter(|_| !self.shared.status.get().is_stopping).ok_or(SeekError::Stopping)
     }
 
     /// Returns the offset at which a replay from `offset` up to `frontier` starts.

@@ -127,7 +127,7 @@ impl StreamLog {
     /// end.
     #[must_use]
     pub fn may_have_reached(&self, until_us: i64) -> bool {
-        self.counters.last_send_us.load(Relaxed) >= until_us || now_us() >= until_us
+        self.shared.last_send_us.load(Relaxed) >= until_us || now_us() >= until_us
     }
 
     /// Waits until the time `until_us`, and returns the offset that separates the rows before it from all later rows.

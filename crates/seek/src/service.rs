@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use streamcast_journal::{JobSender, ReaderPoolHandle};
-use streamcast_sys::{SharedMemoryBudget, StreamCounters};
+use streamcast_sys::{SharedMemoryBudget, SharedStreamState};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
@@ -96,8 +96,8 @@ impl SeekHandle {
 
     /// Returns the log of the stream with the journal id `stream`.
     #[must_use]
-    pub fn log(&self, stream: u32, counters: &Arc<StreamCounters>) -> StreamLog {
-        StreamLog { seek: self.clone(), stream, counters: Arc::clone(counters) }
+    pub fn log(&self, stream: u32, shared: &Arc<SharedStreamState>) -> StreamLog {
+        StreamLog { seek: self.clone(), stream, shared: Arc::clone(shared) }
     }
 
     /// Runs `task` on the seek thread, for callers that have no async runtime.

@@ -101,7 +101,7 @@ impl PubSubSessionHandler {
     /// Creates the application for one shard.
     #[must_use]
     pub fn new(context: SessionDependencies) -> Self {
-        let (streams, memory) = (context.streams.current(), &context.telemetry.memory);
+        let (streams, memory) = (context.streams.current(), &context.process.memory);
         let mut app = Self {
             filter_budget: FilterMemoryBudget::new(
                 context.max_shard_filter_bytes,
@@ -187,7 +187,7 @@ impl PubSubSessionHandler {
     }
 
     pub(super) fn counters(&self) -> &ShardCounters {
-        &self.context.telemetry.shards[self.context.shard]
+        &self.context.process.metrics.shards[self.context.shard]
     }
 
     pub(super) fn count_closed(&self, cause: WebSocketCloseCause) {
@@ -260,7 +260,7 @@ impl PubSubSessionHandler {
                 return Err(WebSocketCloseReason::StreamRetired { at_us, end_offset });
             }
             // Clients retry after this close code, and may then reach the stream's new owner.
-            if stream.counters.is_fenced.load(Relaxed) {
+            if stream.shared.status.get().is_fenced {
                 return Err(WebSocketCloseReason::StreamStopping);
             }
             self.begin_publisher(engine, id, stream, target, run)

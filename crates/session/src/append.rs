@@ -53,7 +53,7 @@ impl PubSubSessionHandler {
     fn count_shed(&self, subscribers: usize) {
         if subscribers > 0 {
             self.counters().shed_total.fetch_add(subscribers as u64, Relaxed);
-            self.context.telemetry.memory.count_refusals(MemoryConsumer::Feeds, subscribers as u64);
+            self.context.process.memory.count_refusals(MemoryConsumer::Feeds, subscribers as u64);
         }
     }
 }

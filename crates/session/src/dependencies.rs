@@ -6,7 +6,7 @@ use streamcast_auth::Authenticator;
 use streamcast_journal::{JobSender, ReaderPoolHandle};
 use streamcast_seek::SeekHandle;
 use streamcast_shards::{ShardCommand, ShardInboxSender};
-use streamcast_sys::{BrokerTelemetry, NodeStatus, Watched};
+use streamcast_sys::{NodeStatus, ProcessState, Watched};
 
 use crate::message::SessionInboxMessage;
 use crate::relay::RelayInterestSender;
@@ -45,6 +45,6 @@ pub struct SessionDependencies {
     pub compression: bool,
     /// Memory limit for the filters of all subscribers on the shard, in bytes.
     pub max_shard_filter_bytes: u64,
-    /// Broker-wide metrics.
-    pub telemetry: Arc<BrokerTelemetry>,
+    /// Broker-wide state and metrics.
+    pub process: Arc<ProcessState>,
 }

@@ -389,7 +389,7 @@ impl StreamFanoutHub {
     /// Lag of the slowest subscriber: in frames on a feed, or in rows if it is replaying.
     pub(super) fn measure_lag(&mut self, engine: &mut PubSubShardEngine) -> i64 {
         let mut lag = self.feeds().map(|feed| engine.lag_frames(feed)).max().unwrap_or(0) as i64;
-        let (frontier, counters) = (self.frontier.unwrap_or(0), &self.stream.counters);
+        let (frontier, shared) = (self.frontier.unwrap_or(0), &self.stream.shared);
         self.replaying.retain(|id| {
             let Some(ConnectionSession::Subscriber(session)) = engine.session(*id) else { return false };
             session.replay_offset().inspect(|next| lag = lag.max(counters.rows_between(*next, frontier))).is_some()

@@ -49,7 +49,7 @@ impl PubSubSessionHandler {
         if target.publish {
             return stream.retired.is_some() || stream.is_replica;
         }
-        let end = load_end_offset(&stream.counters.end_offset);
+        let end = load_end_offset(&stream.shared.end_offset);
         matches!((&target.offset, end), (Some(OffsetQueryParam::At(offset)), Some(end)) if *offset > end)
     }
 

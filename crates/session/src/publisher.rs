@@ -118,7 +118,7 @@ impl PublisherSession {
     /// to close.
     pub(super) fn detach_from_stream(&mut self) {
         if std::mem::take(&mut self.counted) {
-            self.stream.counters.publishers.fetch_sub(1, Relaxed);
+            self.stream.shared.publishers.fetch_sub(1, Relaxed);
         }
     }
 
@@ -184,7 +184,7 @@ impl PubSubSessionHandler {
             return Err(WebSocketCloseReason::ExactlyOnceUnavailable);
         }
         let arrow = self.hubs[stream.index as usize].arrow_format(format, None)?;
-        stream.counters.publishers.fetch_add(1, Relaxed);
+        stream.shared.publishers.fetch_add(1, Relaxed);
         let publisher: Option<Arc<str>> = publisher.map(Into::into);
         let session = PublisherSession {
             stream: Arc::clone(&stream),
@@ -221,7 +221,7 @@ impl PubSubSessionHandler {
                 engine.pause_reading(id);
                 let read_at = Instant::now();
                 let (generation, token, is_disconnected) =
-                    (stream.counters.generation, self.token(id), engine.has_peer_hung_up(id));
+                    (stream.shared.generation, self.token(id), engine.has_peer_hung_up(id));
                 self.submit_job(
                     engine,
                     WriterJob::Claim {
@@ -253,7 +253,7 @@ impl PubSubSessionHandler {
         let greeting = BorrowedGreetingFrame {
             format: if session.arrow.is_some() { WireFormat::Arrow } else { WireFormat::Json },
             heartbeat_s: session.heartbeat_s,
-            end_offset: load_end_offset(&stream.counters.end_offset),
+            end_offset: load_end_offset(&stream.shared.end_offset),
             publisher: mark,
             ..stream.greeting()
         };
@@ -289,7 +289,7 @@ impl PubSubSessionHandler {
         }
         // Check the stream's atomic stop flag, because a lagging shard reads sockets long before it reaches the stop
         // message in its inbox.
-        if session.stream.counters.is_stopping.load(Relaxed) {
+        if session.stream.shared.status.get().is_stopping {
             return self.end_publisher(engine, id, WebSocketCloseReason::StreamStopping);
         }
         let parsed = session.parse(&mut self.parser, payload);
@@ -316,7 +316,7 @@ impl PubSubSessionHandler {
                 engine.pause_reading(id);
             }
             Err(refusal) => {
-                session.stream.counters.refused_frames_total.fetch_add(1, Relaxed);
+                session.stream.shared.metrics.refused_frames_total.fetch_add(1, Relaxed);
                 self.scratch.clear();
                 match refusal {
                     PublishFrameError::BadFrame(detail) => push_bad_frame_reply(&mut self.scratch, &detail),
@@ -394,12 +394,12 @@ impl PubSubSessionHandler {
                 self.send_to_shard(stream.home_shard, SessionInboxMessage::Live(rows), bytes);
             };
         };
-        self.context.telemetry.writer.queued_bytes.fetch_add(bytes as i64, Relaxed);
+        self.context.process.load.queued_bytes.fetch_add(bytes as i64, Relaxed);
         let mut frames = PublishFrames::default();
         frames.digest = session.digest;
         let append = AppendRequest {
             stream: journal_id,
-            generation: stream.counters.generation,
+            generation: stream.shared.generation,
             token,
             claim: session.publisher.clone(),
             first_seq: frame.first_seq,
@@ -492,7 +492,7 @@ impl PubSubSessionHandler {
                     });
                 }
                 AppendOutcome::Refused { refusals, first: mut next } => {
-                    session.stream.counters.refused_frames_total.fetch_add(refusals.len() as u64, Relaxed);
+                    session.stream.shared.metrics.refused_frames_total.fetch_add(refusals.len() as u64, Relaxed);
                     let (mut refusals, mut frame) = (refusals.into_iter().peekable(), 0);
                     session.complete_oldest(scratch, |out, rows| {
                         match refusals.next_if(|(refused, _)| *refused == frame) {

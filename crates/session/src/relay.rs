@@ -31,12 +31,12 @@ impl ServedStream {
     /// Whether the stream's rows come from an upstream server.
     #[must_use]
     pub fn is_relayed(&self) -> bool {
-        self.counters.upstream.is_some()
+        self.shared.upstream.is_some()
     }
 
     /// Whether this is a live-only stream without an upstream subscription, whose subscribers would miss rows.
     pub(super) fn is_losing_rows(&self) -> bool {
-        !self.durable() && self.counters.upstream.as_ref().is_some_and(|link| link.is_interrupted.load(SeqCst))
+        !self.durable() && self.shared.upstream.as_ref().is_some_and(|link| link.is_interrupted.load(SeqCst))
     }
 }
 
@@ -77,7 +77,7 @@ impl PubSubSessionHandler {
             log_start: stream.floor,
             schema_start: stream.first_offset_fitting,
             retention_floor: stream.durable().then(|| stream.retention_floor.get()),
-            silence_us: stream.counters.upstream.as_ref().map_or(0, |link| link.silence().as_micros() as u64),
+            silence_us: stream.shared.upstream.as_ref().map_or(0, |link| link.silence().as_micros() as u64),
         };
         engine.queue(id, text_frame(progress.encode().as_bytes()));
         true

@@ -12,7 +12,7 @@ use streamcast_proto::{
     ColumnHistory, CompiledFilter, FilterError, OffsetQueryParam, ParsedRowFilter, ReplayStartPosition, Schema,
 };
 use streamcast_seek::KeyIndex;
-use streamcast_sys::{BudgetReservation, ChangeSignal, MemoryConsumer, SharedMemoryBudget, StreamCounters};
+use streamcast_sys::{BudgetReservation, ChangeSignal, MemoryConsumer, SharedMemoryBudget, SharedStreamState};
 
 use crate::erasure::HighestErasedOffset;
 
@@ -89,8 +89,8 @@ pub struct ServedStream {
     pub retired: Option<(i64, i64)>,
     /// Index of the shard that orders all rows of this stream, if it is live-only.
     pub home_shard: usize,
-    /// Metrics of the stream.
-    pub counters: Arc<StreamCounters>,
+    /// The state that all threads share, and the metrics.
+    pub shared: Arc<SharedStreamState>,
     /// Shards to notify when queue capacity becomes available.
     pub waiting_shards: WriterQueueWaitList,
     /// Bytes that count towards pausing a live-only stream's publishers: rows in transit between shards, plus a fixed
@@ -163,7 +163,7 @@ impl ServedStream {
     }
 
     fn clock_us(&self, at: Instant) -> u64 {
-        at.saturating_duration_since(self.counters.started.1).as_micros() as u64 + 1
+        at.saturating_duration_since(self.shared.started.1).as_micros() as u64 + 1
     }
 }
 
@@ -332,7 +332,7 @@ impl ServedStreamsSnapshot {
             metadata: None,
             key_index: None,
             settings: stopped.settings.clone(),
-            counters: Arc::clone(&stopped.counters),
+            shared: Arc::clone(&stopped.shared),
             waiting_shards: Default::default(),
             fanout_bytes: AtomicUsize::new(0),
             long_polls: AtomicUsize::new(0),
@@ -462,7 +462,7 @@ impl ServedStreamsSnapshot {
         };
         let max_rows = u64::from(stream.settings.max_inbound_rows);
         let take = |queued| fits(queued, rows as u64, max_rows).then_some(queued + rows);
-        let (queued_rows, all) = (&stream.counters.queued_rows, self.limits.max_inbound_bytes);
+        let (queued_rows, all) = (&stream.shared.queued_rows, self.limits.max_inbound_bytes);
         let max_bytes =
             if queued_rows.load(Ordering::Acquire) > 0 { all - all / IDLE_STREAM_RESERVE_DIVISOR } else { all };
         fits((self.limits.queued_bytes)(), bytes as u64, max_bytes)

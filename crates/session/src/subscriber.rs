@@ -162,7 +162,7 @@ impl SubscriberSession {
     /// Removes the subscriber from the stream's count, so that stopping the stream need not wait for the peer to close.
     pub(super) fn detach_from_stream(&mut self) {
         if std::mem::take(&mut self.counted) {
-            self.stream.counters.subscribers.fetch_sub(1, Relaxed);
+            self.stream.shared.subscribers.fetch_sub(1, Relaxed);
         }
     }
 
@@ -230,7 +230,7 @@ impl PubSubSessionHandler {
         let filter = filter.map(|filter| filter.text().into());
         let index = stream.index;
         if let Some(session) = engine.session(id) {
-            let phase = SubscriberPhase::Waiting { end: load_end_offset(&stream.counters.end_offset) };
+            let phase = SubscriberPhase::Waiting { end: load_end_offset(&stream.shared.end_offset) };
             let subscriber = SubscriberSession {
                 stream,
                 filter,
@@ -334,8 +334,8 @@ impl PubSubSessionHandler {
         let replay = start.zip(limit.or(frontier));
         // Clients may wait for the row just before the end offset in the greeting. So exclude trailing holes, where no
         // row will arrive: erased rows, or an offset gap at the end of a retired stream.
-        let counters = &session.stream.counters;
-        let gap_end = session.stream.retired.is_none().then(|| counters.gap_end.load(Relaxed));
+        let shared = &session.stream.shared;
+        let gap_end = session.stream.retired.is_none().then(|| shared.gap_end.load(Relaxed));
         let reported_end = |end: i64| match start {
             Some(start) if gap_end != Some(end) => counters.rows_end(end).max(start),
             _ => end,
@@ -356,7 +356,7 @@ impl PubSubSessionHandler {
             ..session.stream.greeting()
         };
         let (greeting, is_resumed) = (EncodedGreeting::new(&greeting), self.handover.finish_resuming(id));
-        session.stream.counters.subscribers.fetch_add(1, Relaxed);
+        session.stream.shared.subscribers.fetch_add(1, Relaxed);
         session.counted = true;
         let empty = replay.is_none_or(|(start, frontier)| start >= frontier)
             && limit.is_none()

@@ -4,7 +4,8 @@
 //! - Sharing a core: [`throttle`] for background work, [`ShardWriterYieldFlags`] between a shard and the writer.
 //! - Resource limits: [`cgroup_cpu_quota`], [`cgroup_memory_limit`], [`SharedMemoryBudget`].
 //! - Files: [`create_dir_durable`], [`remove_durable`], [`IncrementalWritebackWriter`], and [`failpoint`] for crash tests.
-//! - Metrics: [`BrokerTelemetry`], whose counters are atomics that any thread can read.
+//! - State that threads share: [`ProcessState`], [`SharedStreamState`], [`Watched`].
+//! - Metrics: [`BrokerTelemetry`] and [`StreamCounters`], which are only reported.
 //! - Time: [`now_us`], which ignores temporary steps of the system clock.
 //! - TLS: [`load_certificates`], [`tls_client_config`].
 //!
@@ -18,17 +19,22 @@ mod cores;
 mod disk;
 mod failpoints;
 mod histogram;
+mod log_limits;
 mod memory_budget;
 mod node_status;
+mod panic_monitor;
 mod pem;
-mod relay_counters;
+mod process_state;
 mod replication_counters;
 mod runtime;
 mod shared_core;
+mod stream_state;
 mod subscriber_lag;
+mod table_progress;
 mod telemetry;
 mod throttling;
 mod tls_roots;
+mod upstream_links;
 mod watched;
 mod writeback;
 
@@ -41,27 +47,30 @@ pub use cores::{
     pin_current_thread, plan_cores, request_time_slice, try_pin_current_thread,
 };
 pub use disk::{
-    DISK_RESERVE_FILE, DiskCounters, DiskSpace, chown_to_parent_owner, create_dir_durable, create_dir_durable_below,
+    DISK_RESERVE_FILE, DiskSpace, DiskState, chown_to_parent_owner, create_dir_durable, create_dir_durable_below,
     enospc_hint, grow_disk_reserve, ignore_not_found, is_absent_or_inaccessible, is_empty_directory,
     is_missing_or_empty, may_exist, nofollow_options, release_disk_reserve, remove_durable, sync_directory,
 };
 pub use failpoints::failpoint;
 pub use histogram::{Log2Histogram, LogLinearHistogramBuckets};
+pub use log_limits::{LOST_LOG_LINES_TOTAL, LogRateLimiter, should_log_blocker};
 pub use memory_budget::{BudgetReservation, MemoryConsumer, SharedMemoryBudget, WAITING_READER_BYTES};
 pub use node_status::{NodeRole, NodeStatus};
+pub use panic_monitor::{PanicGuard, PanicMonitor};
 pub use pem::{
     KeyPairError, PemFileError, TlsConfigError, add_trust_anchors, load_certificates, parse_certificates, read_pem_file,
 };
-pub use relay_counters::{RelayCounters, UpstreamLinkStatus};
+pub use process_state::{JournalLoad, ProcessState};
 pub use replication_counters::ReplicationCounters;
 pub use runtime::{TypeErasedBlockingTask, TypeErasedResult, block_on, spawn_blocking};
 pub use shared_core::ShardWriterYieldFlags;
+pub use stream_state::{SharedStreamState, StreamStatus};
+pub use table_progress::{StreamParquetFileStats, TableProgress};
 pub use telemetry::{
-    BrokerTelemetry, KeyIndexMetrics, LOST_LOG_LINES_TOTAL, LogRateLimiter, PanicGuard, PanicMonitor, ShardCounters,
-    StreamCounters, StreamParquetFileStats, StreamTableMetrics, WebSocketCloseCause, WriterCounters,
-    should_log_blocker,
+    BrokerTelemetry, KeyIndexMetrics, RelayCounters, ShardCounters, StreamCounters, WebSocketCloseCause, WriterCounters,
 };
 pub use throttling::{ThrottlePriority, enable_throttle, throttle, with_priority};
 pub use tls_roots::{crypto_provider, install_crypto_provider, system_root_certificates, tls_client_config};
+pub use upstream_links::{UpstreamLinkStatus, UpstreamLinks};
 pub use watched::{ByteState, ChangeSignal, Watched};
 pub use writeback::{IncrementalWriteback, IncrementalWritebackWriter, copy_with_writeback};

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 
-use crate::telemetry::StreamCounters;
+use crate::stream_state::SharedStreamState;
 
 /// Number of seconds for which a lag sample counts. Shards sample once per second, each at its own time.
 const WINDOW_S: u64 = 3;
@@ -38,7 +38,7 @@ impl SubscriberLagState {
     }
 }
 
-impl StreamCounters {
+impl SharedStreamState {
     /// Records a shard's periodic sample of its slowest subscriber's lag.
     pub fn note_lag(&self, frames: i64) {
         self.lag.console[0].fetch_max(frames, Relaxed);
@@ -49,7 +49,7 @@ impl StreamCounters {
     /// [`Self::note_lag`] is reported by two consecutive calls.
     pub fn take_lag(&self) -> i64 {
         let sampled = self.lag.console[0].swap(0, Relaxed);
-        self.peak_lag_frames.swap(0, Relaxed).max(sampled).max(self.lag.console[1].swap(sampled, Relaxed))
+        self.metrics.peak_lag_frames.swap(0, Relaxed).max(sampled).max(self.lag.console[1].swap(sampled, Relaxed))
     }
 
     /// Returns the largest lag recorded with [`Self::note_lag`] in the last three seconds.
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn skipped_offsets_are_not_lag() {
-        let counters = StreamCounters::new("s", true, Some(1));
+        let shared = SharedStreamState::new("s", true, Some(1));
         counters.set_offset_gaps(vec![10..1_000, 1_005..2_000]);
         assert_eq!([1, 10, 500, 1_003, 2_002].map(|from| counters.rows_between(from, 2_002)), [16, 7, 7, 4, 0]);
     }

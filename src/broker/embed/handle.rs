@@ -15,7 +15,7 @@ use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_streams::{
     CommitWaiters, CreateStreamArgs, HttpBatchApiBackend, RestoreStreamArgs, ServiceError, check_request,
 };
-use streamcast_sys::BrokerTelemetry;
+use streamcast_sys::ProcessState;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
@@ -58,7 +58,7 @@ pub(crate) struct BrokerLink {
     pub waiters: CommitWaiters,
     pub inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
     pub max_inbox_bytes: u64,
-    pub telemetry: Arc<BrokerTelemetry>,
+    pub process: Arc<ProcessState>,
 }
 
 /// A task on the broker's runtime, which is aborted when this is dropped.

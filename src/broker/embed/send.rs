@@ -102,7 +102,7 @@ impl StreamHandle {
             };
             match self.commit(&served, journal_id, rows).await {
                 // The stream was paused meanwhile. Validate the rows again, because its schema may change.
-                Err(StreamError::CommitFailed(_)) if served.counters.is_stopping.load(SeqCst) => {}
+                Err(StreamError::CommitFailed(_)) if served.shared.status.get().is_stopping => {}
                 Err(StreamError::CommitFailed(_)) if self.link.waiters.is_stopping() => {
                     return Err(StreamError::Stopped);
                 }
@@ -114,7 +114,7 @@ impl StreamHandle {
     /// Waits for room for `rows`, and reserves it if the stream is durable. Returns false if the stream is stopping.
     async fn reserve(&self, served: &ServedStream, rows: &RowBatch) -> Result<bool, StreamError> {
         let (link, started) = (&*self.link, Instant::now());
-        while !served.counters.is_stopping.load(SeqCst) {
+        while !served.shared.status.get().is_stopping {
             let has_room = match served.durable() {
                 true => link.table.current().reserve(served, rows.count() as i64, rows.body.len(), started.elapsed()),
                 false => {
@@ -134,11 +134,11 @@ impl StreamHandle {
     /// Submits rows for which room is reserved, without suspending before they are queued, and waits for the outcome.
     async fn commit(&self, served: &ServedStream, journal_id: u32, rows: RowBatch) -> Result<Range<u64>, StreamError> {
         let (link, count, bytes) = (&*self.link, rows.count() as i64, rows.body.len() as i64);
-        link.telemetry.writer.queued_bytes.fetch_add(bytes, Relaxed);
+        link.process.load.queued_bytes.fetch_add(bytes, Relaxed);
         let (token, outcome) = link.waiters.register();
         let append = AppendRequest {
             stream: journal_id,
-            generation: served.counters.generation,
+            generation: served.shared.generation,
             token,
             claim: None,
             first_seq: None,
@@ -149,8 +149,8 @@ impl StreamHandle {
         };
         if link.jobs.send(WriterJob::Append(append)).is_err() {
             link.waiters.unregister(token);
-            served.counters.queued_rows.fetch_sub(count, Relaxed);
-            link.telemetry.writer.queued_bytes.fetch_sub(bytes, Relaxed);
+            served.shared.queued_rows.fetch_sub(count, Relaxed);
+            link.process.load.queued_bytes.fetch_sub(bytes, Relaxed);
             return Err(StreamError::Stopped);
         }
         match outcome.await {
@@ -191,5 +191,5 @@ fn parse(served: &ServedStream, frame: &[u8], max_bytes: u32) -> Result<RowBatch
 }
 
 fn count_refused(served: &ServedStream) {
-    served.counters.refused_frames_total.fetch_add(1, Relaxed);
+    served.shared.metrics.refused_frames_total.fetch_add(1, Relaxed);
 }

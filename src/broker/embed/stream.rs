@@ -84,12 +84,12 @@ impl StreamHandle {
     #[must_use]
     pub fn stats(&self) -> StreamStats {
         let served = self.latest();
-        let (counters, count) = (&served.counters, |value: i64| u64::try_from(value).unwrap_or(0));
+        let (shared, count) = (&served.shared, |value: i64| u64::try_from(value).unwrap_or(0));
         StreamStats {
-            end_offset: served.durable().then(|| count(counters.end_offset.load(Acquire))),
-            rows: counters.rows_total.load(Relaxed),
-            subscribers: count(counters.subscribers.load(Relaxed)),
-            publishers: count(counters.publishers.load(Relaxed)),
+            end_offset: served.durable().then(|| count(shared.end_offset.load(Acquire))),
+            rows: shared.metrics.rows_total.load(Relaxed),
+            subscribers: count(shared.subscribers.load(Relaxed)),
+            publishers: count(shared.publishers.load(Relaxed)),
             last_send: counters.last_row_us().map(|us| SystemTime::UNIX_EPOCH + Duration::from_micros(count(us))),
         }
     }

@@ -128,7 +128,7 @@ impl StreamHandle {
     async fn read_page(&self, from: Option<i64>) -> Result<Option<(Page, Option<i64>)>, StreamError> {
         let served = self.served().await?;
         let is_retired = served.retired.is_some();
-        if is_retired && from.unwrap_or(served.first_offset) == served.counters.end_offset.load(Acquire) {
+        if is_retired && from.unwrap_or(served.first_offset) == served.shared.end_offset.load(Acquire) {
             return Ok(None);
         }
         let deadline = Instant::now() + if is_retired { Duration::ZERO } else { READ_TIMEOUT };
@@ -143,7 +143,7 @@ impl StreamHandle {
         match self.link.run(read).await? {
             Ok(page) => Ok(Some(page)),
             // The next read waits for a paused stream, or reports that it has gone.
-            Err(_) if served.counters.is_stopping.load(SeqCst) => Ok(Some((Page::new(), from))),
+            Err(_) if served.shared.status.get().is_stopping => Ok(Some((Page::new(), from))),
             Err(error) if error.kind == ErrorKind::Busy => {
                 self.link.sleep(BUSY_DELAY).await.map(|()| Some((Page::new(), from)))
             }

@@ -53,7 +53,7 @@ pub(crate) fn broker_sql_service(
     let limits = limits(&config, clean_spill_directory(manager.lake().root()), plan.background.len());
     let new_source = data_root_sources(&config, &limits, manager.lake(), Arc::downgrade(manager));
     let engine =
-        QueryEngine::new(limits).with_memory_budget(Arc::clone(&manager.telemetry.memory)).on_thread_start(move || {
+        QueryEngine::new(limits).with_memory_budget(Arc::clone(&manager.process.memory)).on_thread_start(move || {
             try_pin_current_thread(&plan.background);
             lower_thread_priority(BackgroundNiceLevel::Lowest);
             if plan.shares_background() {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use streamcast_journal::StoredRow;
 use streamcast_proto::{EncodedFrameBatch, offset_of_frame, row_of_frame, timestamp_of_frame};
-use streamcast_sys::BrokerTelemetry;
+use streamcast_sys::ProcessState;
 
 /// Time for which rows are kept.
 pub(super) const CACHE_TTL: Duration = Duration::from_secs(10);
@@ -71,12 +71,12 @@ struct CacheState {
 pub(super) struct RowCache {
     state: Mutex<CacheState>,
     max_bytes: usize,
-    telemetry: Arc<BrokerTelemetry>,
+    process: Arc<ProcessState>,
 }
 
 impl RowCache {
-    pub(super) fn new(max_bytes: usize, telemetry: Arc<BrokerTelemetry>) -> Self {
-        Self { state: Mutex::default(), max_bytes, telemetry }
+    pub(super) fn new(max_bytes: usize, process: Arc<ProcessState>) -> Self {
+        Self { state: Mutex::default(), max_bytes, process }
     }
 
     fn lock(&self) -> MutexGuard<'_, CacheState> {
@@ -141,7 +141,7 @@ impl RowCache {
                 state.bytes -= state.segments.remove(&key).map_or(0, |(_, segment)| segment.bytes());
             }
         }
-        self.telemetry.writer.replay_cache_bytes.store(state.bytes as u64, Relaxed);
+        self.process.metrics.writer.replay_cache_bytes.store(state.bytes as u64, Relaxed);
     }
 }
 
@@ -161,7 +161,7 @@ mod tests {
     }
 
     fn cache(max_bytes: usize) -> RowCache {
-        RowCache::new(max_bytes, Arc::new(BrokerTelemetry::new(1)))
+        RowCache::new(max_bytes, Arc::new(ProcessState::new(1)))
     }
 
     #[test]
@@ -197,6 +197,6 @@ mod tests {
         assert_eq!(cached(), [2, 3]);
         cache.expire(now + Duration::from_secs(2) + CACHE_TTL);
         assert_eq!(cached(), [3]);
-        assert_eq!(cache.telemetry.writer.replay_cache_bytes.load(Relaxed), SEGMENT_OVERHEAD_BYTES as u64);
+        assert_eq!(cache.process.metrics.writer.replay_cache_bytes.load(Relaxed), SEGMENT_OVERHEAD_BYTES as u64);
     }
 }

@@ -14,7 +14,7 @@ use streamcast_seek::SeekHandle;
 use streamcast_session::{RelayInterestSender, SessionInboxMessage, ShardInterest, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_sys::{
-    BackgroundNiceLevel, BrokerTelemetry, BudgetReservation, LogRateLimiter, MemoryConsumer, ThreadCpuAssignment,
+    BackgroundNiceLevel, BudgetReservation, LogRateLimiter, MemoryConsumer, ProcessState, ThreadCpuAssignment,
     try_pin_current_thread,
 };
 use tokio::runtime::{Builder, Handle};
@@ -52,7 +52,7 @@ pub(super) struct RelayNode {
     pub groups: Vec<Arc<UpstreamGroup>>,
     pub table: Arc<SharedServedStreams>,
     pub inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
-    pub telemetry: Arc<BrokerTelemetry>,
+    pub process: Arc<ProcessState>,
     pub cache: RowCache,
     pub lookups: Semaphore,
     /// Memory of all snapshots, including those that are still being sent.
@@ -102,7 +102,7 @@ impl RelayNode {
     }
 
     async fn sweep(self: Arc<Self>) {
-        let _panic_guard = self.telemetry.panic_monitor.guard("the relay's cache");
+        let _panic_guard = self.process.panic_monitor.guard("the relay's cache");
         loop {
             tokio::time::sleep(SWEEP_INTERVAL).await;
             self.cache.expire(Instant::now());
@@ -114,17 +114,18 @@ impl RelayNode {
 
     /// Copies the readiness of the upstream servers while no subscription shows the state of the origin.
     async fn probe_upstream(self: Arc<Self>) {
-        let (_panic_guard, counters) = (self.telemetry.panic_monitor.guard("the relay's probe"), &self.telemetry.relay);
+        let (_panic_guard, upstreams) =
+            (self.process.panic_monitor.guard("the relay's probe"), &self.process.upstreams);
         loop {
-            let probed = self.groups.iter().filter(|_| counters.links().is_empty());
+            let probed = self.groups.iter().filter(|_| upstreams.links().is_empty());
             let answers = join_all(probed.map(|group| group.is_any_ready())).await;
-            counters.is_upstream_unready.store(answers.contains(&false), Relaxed);
+            upstreams.is_upstream_unready.store(answers.contains(&false), Relaxed);
             tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
 
     async fn track_interest(self: Arc<Self>, mut requests: mpsc::UnboundedReceiver<ShardInterest>) {
-        let _panic_guard = self.telemetry.panic_monitor.guard("the relay's dispatcher");
+        let _panic_guard = self.process.panic_monitor.guard("the relay's dispatcher");
         while let Some(interest) = requests.recv().await {
             // The subscribers of a stream that has been removed are closed instead.
             if let Some(stream) = self.stream(interest.stream) {
@@ -153,7 +154,7 @@ impl RelayService {
         table: Arc<SharedServedStreams>,
         inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
         plan: &ThreadCpuAssignment,
-        telemetry: &Arc<BrokerTelemetry>,
+        process: &Arc<ProcessState>,
     ) -> io::Result<Self> {
         let (core, plan) = (plan.writer, plan.clone());
         let (live_runtime, stop_live) = spawn_runtime("sc-relay", move || {
@@ -167,11 +168,11 @@ impl RelayService {
             groups: groups.into_iter().map(Arc::new).collect(),
             table,
             inboxes,
-            telemetry: Arc::clone(telemetry),
-            cache: RowCache::new(cache_bytes.clamp(MIN_CACHE_BYTES, MAX_CACHE_BYTES) as usize, Arc::clone(telemetry)),
+            process: Arc::clone(process),
+            cache: RowCache::new(cache_bytes.clamp(MIN_CACHE_BYTES, MAX_CACHE_BYTES) as usize, Arc::clone(process)),
             lookups: Semaphore::new(MAX_LOOKUPS),
             snapshot_bytes: Arc::default(),
-            snapshot_reservation: Mutex::new(telemetry.memory.reservation(MemoryConsumer::LatestValues)),
+            snapshot_reservation: Mutex::new(process.memory.reservation(MemoryConsumer::LatestValues)),
             streams: Mutex::default(),
             subscriptions: Mutex::default(),
             request_log: Mutex::default(),
@@ -186,7 +187,7 @@ impl RelayService {
                 subscription::find_or_start(&node, group, name, true);
             }
         }
-        telemetry.relay.is_upstream_unready.store(true, Relaxed);
+        process.upstreams.is_upstream_unready.store(true, Relaxed);
         node.replay_runtime.spawn(Arc::clone(&node).probe_upstream());
         Ok(Self { node, interest, _stop: [stop_live, stop_replay] })
     }
@@ -194,7 +195,7 @@ impl RelayService {
     /// Returns the handles through which a shard reads replays and resolves ranges.
     pub(crate) fn readers(&self) -> (ReaderPoolHandle, SeekHandle) {
         let reader = Arc::new(RelayReader(Arc::clone(&self.node)));
-        let waiting = Arc::clone(&self.node.telemetry.writer.replay_waiting_requests);
+        let waiting = Arc::clone(&self.node.process.load.replay_waiting_requests);
         let readers = ReaderPoolHandle::from_source(reader.clone(), waiting);
         (readers.clone(), SeekHandle::from_resolver(reader, readers, self.node.replay_runtime.clone()))
     }

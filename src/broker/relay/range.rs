@@ -79,7 +79,7 @@ impl RelayedStream {
         let now_us = now_us();
         let until_us = params.until.map(|until| until.resolve(now_us));
         let reached_us =
-            until_us.filter(|until_us| *until_us <= now_us.max(self.served.counters.last_send_us.load(Relaxed)));
+            until_us.filter(|until_us| *until_us <= now_us.max(self.served.shared.last_send_us.load(Relaxed)));
         let end = match reached_us {
             Some(until_us) => Some(self.end_before(node, until_us).await?),
             None => None,
@@ -168,7 +168,7 @@ impl RelayedStream {
             check_snapshot_memory(node)?;
             rows += 1;
         }
-        node.telemetry.relay.fetched_rows_total.fetch_add(rows, Relaxed);
+        node.process.metrics.relay.fetched_rows_total.fetch_add(rows, Relaxed);
         Ok(snapshot.finish(summary.end_offset.cast_signed()))
     }
 }
@@ -177,6 +177,6 @@ fn check_snapshot_memory(node: &RelayNode) -> Result<(), SeekError> {
     if node.charge_snapshots(MAX_SNAPSHOT_BYTES) {
         return Ok(());
     }
-    node.telemetry.memory.count_refusals(MemoryConsumer::LatestValues, 1);
+    node.process.memory.count_refusals(MemoryConsumer::LatestValues, 1);
     Err(SeekError::Busy)
 }

@@ -53,7 +53,7 @@ impl RelayReader {
                 self.0.fetch_sub(1, Relaxed);
             }
         }
-        let waiting = WaitingRequest(Arc::clone(&self.0.telemetry.writer.replay_waiting_requests));
+        let waiting = WaitingRequest(Arc::clone(&self.0.process.load.replay_waiting_requests));
         waiting.0.fetch_add(1, Relaxed);
         self.0.replay_runtime.spawn(async move {
             request.await;
@@ -97,8 +97,8 @@ impl ReplaySource for RelayReader {
                 Ok(segments) => {
                     let end = segments.last().map_or(offsets.end, RowSegment::end);
                     let rows = page.complete(segments.iter().flat_map(|it| it.rows_from(offsets.start)), end);
-                    node.telemetry.writer.replay_pages_total.fetch_add(1, Relaxed);
-                    node.telemetry.writer.replay_rows_total.fetch_add(rows.into(), Relaxed);
+                    node.process.metrics.writer.replay_pages_total.fetch_add(1, Relaxed);
+                    node.process.metrics.writer.replay_rows_total.fetch_add(rows.into(), Relaxed);
                 }
                 Err(error) => page.fail(error.to_string()),
             }
@@ -327,7 +327,7 @@ impl RelayedStream {
             let reason = read.ok().and_then(Result::err).map(|error| error.to_string());
             return Err(UpstreamError::Unavailable(reason.unwrap_or_else(|| "no rows have arrived".to_owned())));
         }
-        node.telemetry.relay.fetched_rows_total.fetch_add(page.count() as u64, Relaxed);
+        node.process.metrics.relay.fetched_rows_total.fetch_add(page.count() as u64, Relaxed);
         page.frames.shrink_to_fit();
         let segment = RowSegment { start, block: Arc::new(EncodedFrameBatch { end_offset: Some(end), ..page }) };
         node.cache.insert(index, segment.clone(), Instant::now(), || self.erasures.load(SeqCst) == erasures);

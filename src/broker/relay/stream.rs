@@ -10,7 +10,7 @@ use streamcast_journal::RetentionFloor;
 use streamcast_proto::{EncodedFrameBatch, GreetingFrame, OPCODE_TEXT, Schema, push_frame, timestamp_of_frame};
 use streamcast_session::{ServedStream, SessionInboxMessage, ShardInterest, send_commit};
 use streamcast_streams::{ServedStreamConstructorArgs, served_stream, stream_settings};
-use streamcast_sys::{ChangeSignal, StreamCounters, UpstreamLinkStatus, now_us};
+use streamcast_sys::{ChangeSignal, SharedStreamState, UpstreamLinkStatus, now_us};
 
 use super::cache::RowSegment;
 use super::node::{RelayNode, lock};
@@ -62,14 +62,14 @@ impl RelayedStream {
         let schema = greeting.schema.as_ref().map(|schema| Schema::compile(schema, greeting.durable)).transpose();
         let schema = schema.map_err(|error| UpstreamError::Unavailable(format!("unsupported schema: {error}")))?;
         let frontier = greeting.end_offset.and_then(|end| i64::try_from(end).ok());
-        let counters = StreamCounters::new(name, frontier.is_some(), frontier).with_upstream(Arc::clone(link));
+        let shared = SharedStreamState::new(name, frontier.is_some(), frontier).with_upstream(Arc::clone(link));
         if let Some((rows_end, end)) = progress.rows_end.zip(progress.end_offset) {
             counters.note_erased_tail(rows_end, end);
         }
         let mut declared = StreamConfig::new(name, None);
         declared.limits.max_backlog_frames = group.config.max_backlog_frames;
         (declared.slow, declared.group_commit, declared.max_replay) = (group.config.slow, greeting.group_commit, None);
-        let parts = ServedStreamConstructorArgs { schema, record: None, metadata: None, counters: Arc::new(counters) };
+        let parts = ServedStreamConstructorArgs { schema, record: None, metadata: None, shared: Arc::new(shared) };
         // Only the thread of the subscriptions changes the table, so the index stays free.
         let (index, settings) = (node.table.current().next_index(), stream_settings(&node.config, &declared));
         let served = Arc::new(ServedStream {
@@ -93,7 +93,7 @@ impl RelayedStream {
             snapshot: SharedSnapshot::default(),
         });
         lock(&node.streams).insert(index, Arc::clone(&stream));
-        node.telemetry.add_stream(Arc::clone(&served.counters));
+        node.process.add_stream(Arc::clone(&served.shared));
         node.table.change(|table| table.with([served]));
         Ok(stream)
     }
@@ -101,7 +101,7 @@ impl RelayedStream {
     /// Stops serving the stream, and closes its subscribers.
     pub(super) fn stop(&self, node: &RelayNode) {
         let served = &self.served;
-        served.counters.is_stopping.store(true, SeqCst);
+        served.shared.status.update(|status| status.is_stopping = true);
         self.progress.notify();
         // Shards still need the entry of a live-only stream, for the backpressure of the rows in their inboxes.
         node.table.change(|table| match served.durable() {
@@ -109,7 +109,7 @@ impl RelayedStream {
             false => table.without(&served.name),
         });
         lock(&node.streams).remove(&served.index);
-        node.telemetry.remove_stream(&served.counters);
+        node.process.remove_stream(&served.shared);
         self.discard_rows(node);
         self.close_subscribers(node);
     }
@@ -121,7 +121,7 @@ impl RelayedStream {
     }
 
     pub(super) fn is_stopped(&self) -> bool {
-        self.served.counters.is_stopping.load(SeqCst)
+        self.served.shared.status.get().is_stopping
     }
 
     /// Whether `greeting` describes the stream as this relay serves it.
@@ -139,7 +139,7 @@ impl RelayedStream {
         node: &RelayNode,
         request: UpstreamRequest<'_>,
     ) -> Result<UpstreamConnection, UpstreamError> {
-        node.telemetry.relay.fetches_total.fetch_add(1, Relaxed);
+        node.process.metrics.relay.fetches_total.fetch_add(1, Relaxed);
         let is_expected = |greeting: &GreetingFrame| self.is_described_by(greeting);
         self.group.connect(self.server.load(Relaxed), &self.served.name, request, is_expected).await
     }
@@ -170,12 +170,12 @@ impl RelayedStream {
     /// Sends `rows`, which start at the frontier and have consecutive offsets, to the shards, and empties it.
     pub(super) fn append(&self, node: &RelayNode, rows: &mut EncodedFrameBatch) {
         let Some(last) = rows.count().checked_sub(1) else { return };
-        let (counters, ts_us) = (&self.served.counters, timestamp_of_frame(rows.frame(last)));
-        counters.rows_total.fetch_add(rows.count() as u64, Relaxed);
-        counters.frame_bytes_total.fetch_add(rows.frames.len() as u64, Relaxed);
-        counters.last_send_us.store(ts_us, Relaxed);
-        counters.last_send_after_us.store(counters.started.1.elapsed().as_micros() as i64, Relaxed);
-        if let Some(link) = &counters.upstream {
+        let (shared, ts_us) = (&self.served.shared, timestamp_of_frame(rows.frame(last)));
+        shared.metrics.rows_total.fetch_add(rows.count() as u64, Relaxed);
+        shared.metrics.frame_bytes_total.fetch_add(rows.frames.len() as u64, Relaxed);
+        shared.last_send_us.store(ts_us, Relaxed);
+        shared.last_send_after_us.store(shared.started.1.elapsed().as_micros() as i64, Relaxed);
+        if let Some(link) = &shared.upstream {
             link.row_delay_us.store(now_us().saturating_sub(ts_us).max(0).unsigned_abs(), Relaxed);
         }
         rows.end_offset = self.frontier().map(|frontier| frontier + rows.count() as i64);
@@ -190,7 +190,7 @@ impl RelayedStream {
     /// cached and unsent rows are discarded, and fetched again if a subscriber needs them.
     pub(super) fn skip_to(&self, node: &RelayNode, rows_end: i64, end: i64) {
         let Some(frontier) = self.frontier() else { return };
-        let counters = &self.served.counters;
+        let shared = &self.served.shared;
         counters.note_erased_tail(rows_end.min(counters.rows_end(frontier)), end);
         self.discard_rows(node);
         let erased_offsets = vec![frontier - 1];
@@ -217,7 +217,7 @@ impl RelayedStream {
         let (served, block, mut fan_out) = (&self.served, Arc::new(block), lock(&self.fan_out));
         if let Some((start, end)) = fan_out.frontier.zip(block.end_offset) {
             node.cache.insert(served.index, RowSegment { start, block: Arc::clone(&block) }, Instant::now(), || true);
-            served.counters.end_offset.store(end, Release);
+            served.shared.end_offset.store(end, Release);
         }
         fan_out.frontier = block.end_offset;
         // The rows of a live-only stream cannot be replayed, so backpressure limits them instead of the inbox.

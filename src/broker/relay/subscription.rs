@@ -69,7 +69,7 @@ pub(super) fn find_or_start(
         return Some(handle.clone());
     }
     if subscriptions.len() >= MAX_STREAMS && !is_configured {
-        node.telemetry.relay.refused_streams_total.fetch_add(1, Relaxed);
+        node.process.metrics.relay.refused_streams_total.fetch_add(1, Relaxed);
         return None;
     }
     let (attempts, receiver) = watch::channel(None);
@@ -87,7 +87,7 @@ pub(super) fn find_or_start(
         next_server: 0,
     };
     if is_configured {
-        node.telemetry.relay.add_link(&task.link);
+        node.process.upstreams.add_link(&task.link);
     }
     node.live_runtime.spawn(task.run());
     Some(handle)
@@ -107,7 +107,7 @@ struct UpstreamSubscription {
 
 impl UpstreamSubscription {
     async fn run(mut self) {
-        let _panic_guard = self.node.telemetry.panic_monitor.guard("an upstream subscription");
+        let _panic_guard = self.node.process.panic_monitor.guard("an upstream subscription");
         let (mut delay, mut log_limiter) = (MIN_RETRY_DELAY, LogRateLimiter::default());
         loop {
             let started = Instant::now();
@@ -164,7 +164,7 @@ impl UpstreamSubscription {
                 Err(error) => return Err(error),
             };
             tracing::warn!(stream = self.name, reason, "cannot resume the stream; closing its subscribers");
-            self.node.telemetry.relay.resets_total.fetch_add(1, Relaxed);
+            self.node.process.metrics.relay.resets_total.fetch_add(1, Relaxed);
             self.attempts.send_replace(None);
             self.stream = None;
             stream.stop(&self.node);
@@ -173,7 +173,7 @@ impl UpstreamSubscription {
         self.link.record_contact(connection.progress.silence_us);
         let stream = RelayedStream::serve(&self.node, &self.group, &self.name, &connection, &self.link)?;
         if is_first && !self.is_configured {
-            self.node.telemetry.relay.add_link(&self.link);
+            self.node.process.upstreams.add_link(&self.link);
         }
         Ok((Arc::clone(self.stream.insert(stream)), connection))
     }
@@ -182,7 +182,7 @@ impl UpstreamSubscription {
     async fn serve(&mut self, stream: &RelayedStream, mut connection: UpstreamConnection) {
         let upstream = self.group.config.upstream[connection.server].clone();
         tracing::info!(stream = self.name, upstream, offset = stream.frontier(), "subscribed upstream");
-        self.node.telemetry.relay.subscriptions_total.fetch_add(1, Relaxed);
+        self.node.process.metrics.relay.subscriptions_total.fetch_add(1, Relaxed);
         self.link.record_contact(connection.progress.silence_us);
         stream.server.store(connection.server, Relaxed);
         self.next_server = connection.server + 1;
@@ -213,7 +213,7 @@ impl UpstreamSubscription {
         self.link.is_interrupted.store(true, SeqCst);
         if !stream.served.durable() {
             // The rows until the next connection are lost, and a subscriber must not miss rows unknowingly.
-            self.node.telemetry.relay.resets_total.fetch_add(1, Relaxed);
+            self.node.process.metrics.relay.resets_total.fetch_add(1, Relaxed);
             stream.close_subscribers(&self.node);
         }
     }
@@ -233,7 +233,7 @@ impl UpstreamSubscription {
                 SubscriberMessage::Row(row) => row,
                 SubscriberMessage::Progress(progress) => {
                     self.link.record_contact(progress.silence_us);
-                    let total = stream.served.counters.rows_total.load(Relaxed) + rows.count() as u64;
+                    let total = stream.served.shared.metrics.rows_total.load(Relaxed) + rows.count() as u64;
                     if std::mem::replace(rows_at_report, total) == total && progress.rows_end <= next {
                         self.link.row_delay_us.store(0, Relaxed);
                     }

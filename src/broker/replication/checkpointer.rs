@@ -81,7 +81,7 @@ impl Checkpointer {
         };
         self.block_on(self.group.trim(checkpoint))?;
         failpoint("replication: log trimmed");
-        self.state.telemetry.replication.trimmed_position.store(checkpoint.position().slot, Relaxed);
+        self.state.process.metrics.replication.trimmed_position.store(checkpoint.position().slot, Relaxed);
         if let Some(rows) = trim.take().and_then(|trim| trim.rows) {
             self.state.lock().trimmed = rows;
         }

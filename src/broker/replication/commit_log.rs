@@ -87,7 +87,7 @@ mod tests {
 
     use futures_util::FutureExt as _;
     use streamcast_lake::ReplicationBarrier as _;
-    use streamcast_sys::BrokerTelemetry;
+    use streamcast_sys::ProcessState;
 
     use super::*;
     use crate::config::{ReplicationConfig, ReplicationMode};
@@ -95,7 +95,7 @@ mod tests {
     #[tokio::test]
     async fn a_barrier_does_not_wait_for_a_transaction_that_failed_to_commit() {
         let config = ReplicationConfig::new(ReplicationMode::Async, "s3://bucket/group");
-        let state = Arc::new(ReplicationState::new(config, Arc::new(BrokerTelemetry::new(1)), false, Duration::ZERO));
+        let state = Arc::new(ReplicationState::new(config, Arc::new(ProcessState::new(1)), false, Duration::ZERO));
         let mut log = AsyncCommitLog { state: Arc::clone(&state), held: None };
         assert_eq!(log.append(1, vec![1], &|| false), Ok(None));
         assert_eq!(state.wait().now_or_never(), None);

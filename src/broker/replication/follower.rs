@@ -115,7 +115,7 @@ impl LogApplier {
                 let has_changes = self.streams.apply_log(&records)?;
                 self.state.lock().has_stream_changes |= has_changes;
             }
-            self.state.telemetry.replication.position.store(follower.position().slot, Relaxed);
+            self.state.process.metrics.replication.position.store(follower.position().slot, Relaxed);
             self.state.news.notify();
             if is_more {
                 continue;
@@ -147,7 +147,7 @@ impl LogApplier {
             RecordContent::Release { .. } => self.state.set_leader(None),
             _ => {}
         }
-        self.state.telemetry.replication.epoch.store(record.epoch, Relaxed);
+        self.state.process.metrics.replication.epoch.store(record.epoch, Relaxed);
         let age = Duration::from_millis((now_us() as u64 / 1000).saturating_sub(record.time_ms));
         let mut progress = self.state.lock();
         progress.last_record_at = Some(Instant::now());
@@ -214,7 +214,7 @@ impl ReplicaMaintainer {
         for published in journal.published_ends()?.into_iter().take_while(|_| !self.is_cancelled()) {
             let (stream, eviction) = (published.stream, evictions.entry(published.stream).or_default());
             let replica = table.find_by_journal_id(stream);
-            let end = replica.and_then(|it| load_end_offset(&it.counters.end_offset)).unwrap_or(published.end_offset);
+            let end = replica.and_then(|it| load_end_offset(&it.shared.end_offset)).unwrap_or(published.end_offset);
             let kept = replica.and_then(|it| it.settings.max_replay).map_or(MAX_KEPT_ROWS, |it| it.min(MAX_KEPT_ROWS));
             let below = published.end_offset.min(eviction.start_offset.max(end.saturating_sub_unsigned(kept)));
             if below > eviction.evicted_below {

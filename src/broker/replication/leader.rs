@@ -79,7 +79,7 @@ impl LeaderTask {
                 let _ = reply.send(position);
                 *pending = None;
             }
-            state.telemetry.replication.position.store(self.leader.position().slot, Relaxed);
+            state.process.metrics.replication.position.store(self.leader.position().slot, Relaxed);
             state.lock().is_checkpoint_due = self.is_checkpoint_due();
             let due_in =
                 if pending.is_some() { POLL_INTERVAL } else { SEND_INTERVAL }.min(self.leader.heartbeat_due_in());
@@ -172,7 +172,7 @@ impl LeaderTask {
 
 /// Updates the lag metrics and the readiness, also while an append hangs.
 pub(super) async fn monitor(group: Group, state: Arc<ReplicationState>) {
-    let (counters, mut was_silent) = (&state.telemetry.replication, false);
+    let (counters, mut was_silent) = (&state.process.metrics.replication, false);
     loop {
         tokio::time::sleep(MONITOR_INTERVAL).await;
         let is_silent = group.since_last_answer() >= UNAVAILABLE_AFTER;

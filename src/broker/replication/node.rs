@@ -91,7 +91,7 @@ impl ReplicationNode {
 
     /// Makes this node a follower, which applies the log from [`Self::attach`] on.
     pub(super) fn follow(&mut self, follower: Follower) {
-        let counters = &self.state.telemetry.replication;
+        let counters = &self.state.process.metrics.replication;
         self.state.set_role(NodeRole::Follower);
         counters.epoch.store(follower.epoch(), Relaxed);
         counters.position.store(follower.position().slot, Relaxed);
@@ -113,7 +113,7 @@ impl ReplicationNode {
         self.membership.write(&self.root)?;
         tracing::info!(url = self.membership.url, epoch = leader.epoch(), "leading the replication group");
         let (state, sequence) = (Arc::clone(&self.state), journal.replication()?.map_or(0, |it| it.sequence));
-        let counters = &state.telemetry.replication;
+        let counters = &state.process.metrics.replication;
         counters.epoch.store(leader.epoch(), Relaxed);
         state.set_role(if self.is_follower() { NodeRole::TakingOver } else { NodeRole::Leader });
         let mut progress = state.lock();
@@ -122,7 +122,7 @@ impl ReplicationNode {
         let (requests, receiver) = tokio::sync::mpsc::channel(MAX_REQUESTS);
         self.requests = Some(requests.clone());
         let task = LeaderTask { leader, state: Arc::clone(&state) };
-        let panic_guard = state.telemetry.panic_monitor.guard("the replication leader");
+        let panic_guard = state.process.panic_monitor.guard("the replication leader");
         self.runtime.spawn(async move {
             let _vital = panic_guard;
             task.run(receiver).await;
@@ -152,7 +152,7 @@ impl ReplicationNode {
         component: &'static str,
         run: impl FnOnce() + Send + 'static,
     ) -> Result<(), BrokerError> {
-        let panic_guard = self.state.telemetry.panic_monitor.guard(component);
+        let panic_guard = self.state.process.panic_monitor.guard(component);
         let thread = std::thread::Builder::new().name(thread_name.to_owned()).spawn(move || {
             let _vital = panic_guard;
             run();
@@ -249,7 +249,7 @@ impl ReplicationNode {
         }
         let mut ends = Vec::new();
         for served in streams.table().served() {
-            let (Some(stream), Some(end_offset)) = (served.journal_id, served.counters.lake.published_end()) else {
+            let (Some(stream), Some(end_offset)) = (served.journal_id, served.shared.lake.published_end()) else {
                 continue;
             };
             if self.published_ends.insert(stream, end_offset).unwrap_or(served.first_offset) != end_offset {

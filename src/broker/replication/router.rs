@@ -103,7 +103,7 @@ impl NodeRouter {
         let Some(stream) = stream.filter(|_| !target.publish && target.range.is_empty()) else { return false };
         let Some(journal_id) = stream.journal_id else { return false };
         let Some(offset) = target.offset.clone() else { return true };
-        let end = || load_end_offset(&stream.counters.end_offset).unwrap_or_default();
+        let end = || load_end_offset(&stream.shared.end_offset).unwrap_or_default();
         if let OffsetQueryParam::At(offset) = offset {
             // After a timeout, the readers refuse the offset.
             let _ = timeout(CATCH_UP_WAIT, self.state.news.wait_for(|| (offset <= end()).then_some(()))).await;

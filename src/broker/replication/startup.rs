@@ -14,7 +14,7 @@ use streamcast_replication::{
 };
 use streamcast_store::ObjectStoreClient;
 use streamcast_streams::{open_data_root, store_config};
-use streamcast_sys::{BrokerTelemetry, ThreadCpuAssignment, failpoint, try_pin_current_thread};
+use streamcast_sys::{ProcessState, ThreadCpuAssignment, failpoint, try_pin_current_thread};
 use tokio::runtime::Runtime;
 
 use super::checkpointer::CHECKPOINT_FILE;
@@ -54,7 +54,7 @@ pub(crate) fn open_replicated_journal(
     settings: JournalSettings,
     options: NodeOptions,
     plan: &ThreadCpuAssignment,
-    telemetry: &Arc<BrokerTelemetry>,
+    process: &Arc<ProcessState>,
 ) -> Result<(Journal, ReplicationNode), BrokerError> {
     let mut journal = open_journal(&config.root, settings.clone())?;
     let root = journal.root().to_owned();
@@ -100,7 +100,7 @@ pub(crate) fn open_replicated_journal(
     let role = candidate.find_role(&mut journal)?;
     let mut membership = candidate.membership;
     let state =
-        ReplicationState::new(replication.clone(), Arc::clone(telemetry), may_follow, log_settings.heartbeat_interval);
+        ReplicationState::new(replication.clone(), Arc::clone(process), may_follow, log_settings.heartbeat_interval);
     if let StartupRole::Leader { has_gap, follows_async_loss, .. } = role {
         if has_gap || membership.is_ahead_of_log {
             state.lock().open_gap();

@@ -13,7 +13,7 @@ use streamcast_replication::NodeIdentity;
 use streamcast_session::SessionInboxMessage;
 use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_streams::ReplicationProgress;
-use streamcast_sys::{BrokerTelemetry, ChangeSignal, NodeRole, NodeStatus, Watched};
+use streamcast_sys::{ChangeSignal, NodeRole, NodeStatus, ProcessState, Watched};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 
@@ -32,7 +32,7 @@ const SILENT_HEARTBEATS: u32 = 2;
 /// Progress of a node's replication.
 pub(crate) struct ReplicationState {
     pub(super) config: ReplicationConfig,
-    pub(super) telemetry: Arc<BrokerTelemetry>,
+    pub(super) process: Arc<ProcessState>,
     /// Only the methods of this type change it.
     node: Arc<Watched<NodeStatus>>,
     /// Signals a change of the role or of the leader, a record that was applied, and the end of replication.
@@ -136,15 +136,15 @@ impl std::fmt::Debug for ReplicationState {
 impl ReplicationState {
     pub(super) fn new(
         config: ReplicationConfig,
-        telemetry: Arc<BrokerTelemetry>,
+        process: Arc<ProcessState>,
         may_follow: bool,
         heartbeat_interval: Duration,
     ) -> Self {
         Self {
             config,
-            node: Arc::clone(&telemetry.node),
+            node: Arc::clone(&process.node),
             news: ChangeSignal::default(),
-            telemetry,
+            process,
             may_follow,
             heartbeat_interval,
             inboxes: OnceLock::new(),
@@ -263,7 +263,7 @@ impl ReplicationState {
     }
 
     pub(crate) fn status(&self) -> ReplicationStatus {
-        let counters = &self.telemetry.replication;
+        let counters = &self.process.metrics.replication;
         let mode = match self.config.mode {
             ReplicationMode::Async => "async",
             ReplicationMode::Bucket => "bucket",

@@ -112,7 +112,7 @@ impl RunningBroker {
             () if self.has_dead_shard() => Some("a shard"),
             () if !self.writer.is_running() => Some("the writer"),
             () if self.http.has_ended() => Some("the HTTP server"),
-            () => self.telemetry.panic_monitor.panicked_component(),
+            () => self.process.panic_monitor.panicked_component(),
         }
     }
 

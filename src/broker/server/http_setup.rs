@@ -18,7 +18,7 @@ use streamcast_shards::{
     ConnectionLimit, HttpHandoffCallback, ShardCommand, ShardHandle, ShardInboxSender, UpgradeRequest, choose_shard,
 };
 use streamcast_streams::StreamRegistry;
-use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment, now_us};
+use streamcast_sys::{BackgroundNiceLevel, ProcessState, ThreadCpuAssignment, now_us};
 
 use super::enter_background;
 use crate::broker::embed::BrokerServices;
@@ -40,7 +40,7 @@ const MIN_BLOCKED_BYTES: usize = 16 << 20;
 pub(super) fn start_http(
     config: &BrokerConfig,
     registry: &StreamRegistry,
-    telemetry: &Arc<BrokerTelemetry>,
+    process: &Arc<ProcessState>,
     plan: &ThreadCpuAssignment,
     peers: &[ShardHandle<SessionInboxMessage>],
     (authenticator, certificates, ktls): (&Authenticator, &Option<ReloadableTlsConfig>, Option<KernelTls>),
@@ -89,7 +89,7 @@ pub(super) fn start_http(
     };
     let settings = HttpSettings {
         stats_path: config.stats.path().map(str::to_owned),
-        node: Arc::clone(&telemetry.node),
+        node: Arc::clone(&process.node),
         registry: registry.clone(),
         has_control_listener: config.control_listen.is_some(),
         batches: services.map(|services| Arc::clone(&services.streams)),
@@ -108,9 +108,7 @@ pub(super) fn start_http(
         ..HttpSettings::new(Arc::new(on_upgrade))
     };
     let plan = plan.clone();
-    Ok(start_http_server(settings, Arc::clone(telemetry), move || {
-        enter_background(&plan, BackgroundNiceLevel::Lowest)
-    })?)
+    Ok(start_http_server(settings, Arc::clone(process), move || enter_background(&plan, BackgroundNiceLevel::Lowest))?)
 }
 
 /// The callback with which a shard passes a non-WebSocket connection to the HTTP server.

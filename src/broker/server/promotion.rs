@@ -25,7 +25,7 @@ impl RunningBroker {
         self.streams.on_writer(move |writer| writer.set_commit_log(Some(log)))?;
         self.lake.take_over_group(&journal, TAKEOVER_TIMEOUT)?;
         failpoint("replication: follower took over the tables");
-        self.lake.start(self.writer.sender(), Arc::clone(&self.telemetry));
+        self.lake.start(self.writer.sender(), Arc::clone(&self.process));
         self.streams.start_after_takeover()?;
         self.start_stream_control()?;
         self.streams.stop_replicas();

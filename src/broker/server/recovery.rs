@@ -9,7 +9,7 @@ use streamcast_streams::{
     lake_settings, migrate_declared, reconcile_declarations, vacate_all_names, warn_of_orphaned_streams,
     warn_of_unused_guards,
 };
-use streamcast_sys::{BrokerTelemetry, ThreadCpuAssignment};
+use streamcast_sys::{ProcessState, ThreadCpuAssignment};
 
 use super::promotion::TAKEOVER_TIMEOUT;
 use crate::broker::embed::HostSettings;
@@ -40,7 +40,7 @@ impl RecoveredRoot {
         host: &HostSettings,
         (sockets, is_tls): (&BoundSockets, bool),
         plan: &ThreadCpuAssignment,
-        telemetry: &Arc<BrokerTelemetry>,
+        process: &Arc<ProcessState>,
     ) -> Result<Self, BrokerError> {
         let settings = JournalSettings {
             max_group_rows: config.group_rows,
@@ -57,8 +57,7 @@ impl RecoveredRoot {
                     may_restart: host.may_restart,
                     is_restart: host.listeners.is_some() && !host.is_upgrading,
                 };
-                let (journal, node) =
-                    open_replicated_journal((config, replication), settings, options, plan, telemetry)?;
+                let (journal, node) = open_replicated_journal((config, replication), settings, options, plan, process)?;
                 (journal, Some(node))
             }
             None => {
@@ -80,7 +79,7 @@ impl RecoveredRoot {
         if let Some((node, lake)) = replication.as_ref().zip(group_lake.clone()) {
             if node.is_follower() {
                 lake.discard_leader_files(&journal)?;
-                let streams = follower_streams(config, telemetry);
+                let streams = follower_streams(config, process);
                 let (failures, managed, recorded) = Default::default();
                 return Ok(Self { journal, replication, lake, storage_faults, failures, managed, recorded, streams });
             }
@@ -99,7 +98,7 @@ impl RecoveredRoot {
         warn_of_orphaned_streams(&journal, &recorded.deleted);
         failures.claim(&lake, &mut journal)?;
         let streams =
-            build_initial_streams(config, &managed, &mut failures, &mut journal, &lake, telemetry, plan.shards.len())?;
+            build_initial_streams(config, &managed, &mut failures, &mut journal, &lake, process, plan.shards.len())?;
         Ok(Self { journal, replication, lake, storage_faults, failures, managed, recorded, streams })
     }
 }

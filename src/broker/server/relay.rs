@@ -11,7 +11,7 @@ use streamcast_journal::JobSender;
 use streamcast_session::{ReloadableTlsConfig, SessionDependencies, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardHandle};
 use streamcast_streams::{follower_streams, new_registry};
-use streamcast_sys::{BrokerTelemetry, NodeRole, observe_clock};
+use streamcast_sys::{NodeRole, ProcessState, observe_clock};
 
 use super::health::HEALTH_CHECK_INTERVAL;
 use super::http_setup::{start_console_sampler, start_http};
@@ -30,7 +30,7 @@ use crate::config::BrokerConfig;
 pub(super) struct RunningRelay {
     /// The base URLs on which the relay listens.
     pub urls: Vec<String>,
-    telemetry: Arc<BrokerTelemetry>,
+    process: Arc<ProcessState>,
     http: HttpServerHandle,
     peers: Vec<ShardHandle<SessionInboxMessage>>,
     threads: Vec<ShardThread>,
@@ -50,19 +50,19 @@ impl RunningRelay {
     pub(super) fn start(config: &BrokerConfig) -> Result<Self, BrokerError> {
         let host = HostSettings { is_dedicated_process: true, ..HostSettings::default() };
         let groups = UpstreamGroup::load_all(config)?;
-        let ProcessSetup { config, plan, telemetry, authenticator, ktls, certificates, credential_watcher, sockets } =
+        let ProcessSetup { config, plan, process, authenticator, ktls, certificates, credential_watcher, sockets } =
             ProcessSetup::new(config, &host)?;
-        let node = Arc::clone(&telemetry.node);
+        let node = Arc::clone(&process.node);
         node.update(|status| status.role = NodeRole::Relay);
         let (peers, inboxes) = create_inboxes(plan.shards.len()).map_err(BrokerError::ThreadSpawn)?;
         let senders: Vec<_> = peers.iter().map(|peer| peer.inbox.clone()).collect();
-        let streams = follower_streams(&config, &telemetry);
-        let table = Arc::new(SharedServedStreams::new(streams.table).with_memory_budget(&telemetry.memory));
-        let service = RelayService::start(&config, groups, Arc::clone(&table), senders.clone(), &plan, &telemetry)
+        let streams = follower_streams(&config, &process);
+        let table = Arc::new(SharedServedStreams::new(streams.table).with_memory_budget(&process.memory));
+        let service = RelayService::start(&config, groups, Arc::clone(&table), senders.clone(), &plan, &process)
             .map_err(BrokerError::ThreadSpawn)?;
         let (registry, security) = (new_registry(&config), (&authenticator, &certificates, ktls));
         let routes = (None, &host.http, Some(service.router()));
-        let http = start_http(&config, &registry, &telemetry, &plan, &peers, security, routes)?;
+        let http = start_http(&config, &registry, &process, &plan, &peers, security, routes)?;
         let scheme = if certificates.is_some() { "https" } else { "http" };
         let urls: Vec<_> = sockets.addresses.iter().map(|address| format!("{scheme}://{address}")).collect();
         let (readers, seek) = service.readers();
@@ -81,12 +81,12 @@ impl RunningRelay {
             relay: Some(service.interest_sender()),
             compression: config.compression,
             max_shard_filter_bytes: config.memory.max_shard_filter_bytes(),
-            telemetry: Arc::clone(&telemetry),
+            process: Arc::clone(&process),
         };
         let launcher = ShardLauncher {
             config: &config,
             plan: &plan,
-            telemetry: &telemetry,
+            process: &process,
             peers: &peers,
             http: &http,
             is_tls: certificates.is_some(),
@@ -102,7 +102,7 @@ impl RunningRelay {
         tracing::info!(url = urls[0], "relaying");
         Ok(Self {
             urls,
-            telemetry,
+            process,
             http,
             peers,
             threads,
@@ -117,9 +117,9 @@ impl RunningRelay {
 
     /// Reloads the policy, the keys and the certificates.
     pub(super) fn reload(&self) {
-        self.telemetry.is_reload_unfinished.store(true, Relaxed);
+        self.process.is_reload_unfinished.store(true, Relaxed);
         security::reload(&self.authenticator, &self.certificates);
-        self.telemetry.is_reload_unfinished.store(false, Relaxed);
+        self.process.is_reload_unfinished.store(false, Relaxed);
     }
 
     /// Serves until `wait` breaks or an essential thread ends. `wait` may block for the time that it is given.
@@ -132,7 +132,7 @@ impl RunningRelay {
     fn has_failed(&self) -> bool {
         self.threads.iter().any(ShardThread::is_finished)
             || self.http.has_ended()
-            || self.telemetry.panic_monitor.panicked_component().is_some()
+            || self.process.panic_monitor.panicked_component().is_some()
     }
 
     /// Closes all connections with code 1013, so that their clients try another relay, and joins the threads.
@@ -161,7 +161,7 @@ impl RunningRelay {
         let http_stopped = self.http.stop(HTTP_DRAIN_TIMEOUT);
         failed.map_or(Ok(()), Err)?;
         http_stopped?;
-        let panicked = self.telemetry.panic_monitor.panicked_component();
+        let panicked = self.process.panic_monitor.panicked_component();
         panicked.map_or(Ok(()), |component| Err(BrokerError::ComponentPanicked { component }))
     }
 }

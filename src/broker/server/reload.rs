@@ -10,7 +10,7 @@ use streamcast_auth::Authenticator;
 use streamcast_proto::{DiagnosticDisplayExt as _, TypeErasedDiagnostic};
 use streamcast_session::ReloadableTlsConfig;
 use streamcast_streams::StreamManager;
-use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment};
+use streamcast_sys::{BackgroundNiceLevel, ProcessState, ThreadCpuAssignment};
 
 use super::{RunningBroker, enter_background};
 use crate::broker::security;
@@ -55,7 +55,7 @@ pub(super) struct Reloader {
     authenticator: Authenticator,
     certificates: Option<ReloadableTlsConfig>,
     streams: Arc<StreamManager>,
-    telemetry: Arc<BrokerTelemetry>,
+    process: Arc<ProcessState>,
     plan: ThreadCpuAssignment,
     /// The configuration at startup, without its streams.
     startup: BrokerConfig,
@@ -68,7 +68,7 @@ impl Reloader {
             authenticator: broker.authenticator.clone(),
             certificates: broker.certificates.clone(),
             streams: Arc::clone(&broker.streams),
-            telemetry: Arc::clone(&broker.telemetry),
+            process: Arc::clone(&broker.process),
             plan: broker.plan.clone(),
             startup: BrokerConfig { streams: Vec::new(), ..startup.clone() },
             load_config,
@@ -115,11 +115,11 @@ impl Reloader {
 
     fn run(&self) {
         // Set the flag first, so that a reload that hangs shows in the metrics.
-        self.telemetry.is_reload_unfinished.store(true, Relaxed);
+        self.process.is_reload_unfinished.store(true, Relaxed);
         // Credentials go first, so that nothing in the configuration can delay a revocation.
         security::reload(&self.authenticator, &self.certificates);
         let applied = self.reload_config();
-        self.telemetry.is_reload_unfinished.store(applied.is_err(), Relaxed);
+        self.process.is_reload_unfinished.store(applied.is_err(), Relaxed);
         match applied {
             Ok(true) => tracing::info!(target: "audit", "configuration reloaded"),
             Ok(false) => {}

@@ -13,7 +13,7 @@ use streamcast_session::{
 use streamcast_shards::{AcceptNotifier, ShardHandle, ShardSettings, ShardSpawnOptions, spawn_shard};
 use streamcast_streams::HTTP_SHARD_ID;
 use streamcast_sys::{
-    BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment, WAITING_READER_BYTES, allowed_cores, format_core_list,
+    BackgroundNiceLevel, ProcessState, ThreadCpuAssignment, WAITING_READER_BYTES, allowed_cores, format_core_list,
     observe_clock, plan_cores,
 };
 
@@ -36,7 +36,7 @@ pub(super) struct ProcessSetup {
     /// The configuration with the memory limits and the I/O backend that apply on this host.
     pub config: BrokerConfig,
     pub plan: ThreadCpuAssignment,
-    pub telemetry: Arc<BrokerTelemetry>,
+    pub process: Arc<ProcessState>,
     pub authenticator: Authenticator,
     pub ktls: Option<KernelTls>,
     pub certificates: Option<ReloadableTlsConfig>,
@@ -64,30 +64,25 @@ impl ProcessSetup {
         log_core_plan(&plan, &allowed);
         preflight::warn_of_sleeping_threads(config, &plan);
         let shards = plan.shards.len();
-        let telemetry = Arc::new(BrokerTelemetry::new(shards));
+        let process = Arc::new(ProcessState::new(shards));
         let auth_plan = plan.clone();
         let authenticator = match host.http.authorization {
             Some(_) => Authenticator::delegating(),
             None => security::open_authenticator(
                 config,
                 move || enter_background(&auth_plan, BackgroundNiceLevel::Maintenance),
-                &telemetry.panic_monitor,
+                &process.panic_monitor,
             )?,
         };
         authenticator.set_cross_site_rules(security::cross_site_rules(config));
         let ktls = security::probe_kernel_tls(config);
         let certificates = security::load_certificates(config, ktls.is_some())?;
-        let credential_watcher = security::watch_credentials(
-            config,
-            &authenticator,
-            certificates.as_ref(),
-            &plan,
-            &telemetry.panic_monitor,
-        )?;
+        let credential_watcher =
+            security::watch_credentials(config, &authenticator, certificates.as_ref(), &plan, &process.panic_monitor)?;
         let mut config = BrokerConfig { memory: config.memory.within_cgroup(shards), ..config.clone() };
         config.place_tables_in_group();
         config.io = io_backend::resolve(config.io, shards)?;
-        memory::apply_limit(&config.memory, &telemetry.memory, host.is_dedicated_process);
+        memory::apply_limit(&config.memory, &process.memory, host.is_dedicated_process);
         limits::check_thread_limit(&config, &plan)?;
         let max_connections = limits::max_connections(&config, shards);
         if max_connections < config.max_connections as usize {
@@ -97,15 +92,14 @@ impl ProcessSetup {
             Some(retained) => retained.reopen()?,
             None => BoundSockets::open(&config, shards, host.is_dedicated_process)?,
         };
-        let waiting_readers =
-            max_connections.min(telemetry.memory.consumer_limit_bytes() / WAITING_READER_BYTES) as u64;
+        let waiting_readers = max_connections.min(process.memory.consumer_limit_bytes() / WAITING_READER_BYTES) as u64;
         let capacity = BrokerCapacity { connections: max_connections as u64, waiting_readers };
         authenticator.quotas().configure(config.quotas.clone(), capacity);
-        telemetry.max_connections.store(max_connections as u64, Relaxed);
-        for (counters, core) in telemetry.shards.iter().zip(&plan.shards) {
+        process.max_connections.store(max_connections as u64, Relaxed);
+        for (counters, core) in process.metrics.shards.iter().zip(&plan.shards) {
             counters.core_plus_one.store(*core as u64 + 1, Relaxed);
         }
-        Ok(Self { config, plan, telemetry, authenticator, ktls, certificates, credential_watcher, sockets })
+        Ok(Self { config, plan, process, authenticator, ktls, certificates, credential_watcher, sockets })
     }
 }
 
@@ -129,7 +123,7 @@ fn log_core_plan(plan: &ThreadCpuAssignment, allowed: &[usize]) {
 pub(super) struct ShardLauncher<'a> {
     pub config: &'a BrokerConfig,
     pub plan: &'a ThreadCpuAssignment,
-    pub telemetry: &'a BrokerTelemetry,
+    pub process: &'a ProcessState,
     pub peers: &'a [ShardHandle<SessionInboxMessage>],
     pub http: &'a HttpServerHandle,
     pub is_tls: bool,
@@ -150,7 +144,7 @@ impl ShardLauncher<'_> {
         threads: &mut Vec<ShardThread>,
     ) -> Result<(), BrokerError> {
         let senders = self.peers.iter().map(|peer| peer.inbox.clone()).collect();
-        let panic_guard = self.telemetry.panic_monitor.guard("the accept notifier");
+        let panic_guard = self.process.panic_monitor.guard("the accept notifier");
         let accept_notifier = AcceptNotifier::start(senders, self.plan.background.clone(), panic_guard)
             .map_err(BrokerError::ThreadSpawn)?;
         let (started, all_started) = mpsc::channel();

@@ -40,7 +40,7 @@ impl RunningBroker {
         self.retained_listeners = None;
         self.unix_socket = None;
         let deadline = Instant::now() + self.stop_timeout;
-        let panicked = self.telemetry.panic_monitor.panicked_component();
+        let panicked = self.process.panic_monitor.panicked_component();
         self.replication.iter().for_each(ReplicationNode::begin_shutdown);
         self.http.set_draining();
         self.registry.begin_close();

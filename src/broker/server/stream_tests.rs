@@ -413,13 +413,13 @@ fn deletion_does_not_seal_rows() {
         start(streams, &StreamConfig { lake, ..declared(name) }).expect("started");
         running.publish(name, 1);
     }
-    let sealed_end = |name: &str| streams.find(name).expect("served").counters.lake.sealed_end();
+    let sealed_end = |name: &str| streams.find(name).expect("served").shared.lake.sealed_end();
     assert_eq!((sealed_end("x"), sealed_end("y")), (Some(1), Some(1)));
     let (stopped, deleted) = (streams.find("x").expect("served"), streams.find("y").expect("served"));
     streams.stop_locked("x", TIMEOUT).expect("stopped");
     running.delete(&deleted).expect("deleted");
-    assert_eq!(stopped.counters.lake.sealed_end(), Some(2), "stopping seals");
-    assert_eq!(deleted.counters.lake.sealed_end(), Some(1));
+    assert_eq!(stopped.shared.lake.sealed_end(), Some(2), "stopping seals");
+    assert_eq!(deleted.shared.lake.sealed_end(), Some(1));
 }
 
 #[test]

@@ -28,7 +28,7 @@ fn reader_panic_is_detected_and_fails_the_stop() {
         encoder: RowPage::default(),
         reply: Box::new(|_| panic!("injected panic")),
     });
-    broker.telemetry.panic_monitor.wait_for_panic();
+    broker.process.panic_monitor.wait_for_panic();
     assert_eq!(broker.failed_component(), Some("journal reader"));
     assert!(matches!(broker.stop(), Err(BrokerError::ComponentPanicked { component: "journal reader" })));
 }

@@ -8,7 +8,7 @@ mod sample;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamcast_sys::BrokerTelemetry;
+use streamcast_sys::ProcessState;
 use tokio::runtime::Handle;
 use tokio::time::MissedTickBehavior;
 
@@ -22,7 +22,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Each sample also carries `stats_path`.
 pub(crate) fn spawn_sampler(
     runtime: &Handle,
-    telemetry: Arc<BrokerTelemetry>,
+    process: Arc<ProcessState>,
     history: Arc<TelemetrySampleHistory>,
     stats_path: Option<String>,
     publish: impl Fn(Vec<u8>) + Send + 'static,
@@ -33,7 +33,7 @@ pub(crate) fn spawn_sampler(
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let mut row = sample(&telemetry, &mut previous);
+            let mut row = sample(&process, &mut previous);
             row["stats_path"] = stats_path.as_deref().into();
             let row = row.to_string();
             history.push(row.clone());

@@ -18,7 +18,7 @@ use prometheus::{IntCounterVec, IntGaugeVec, Opts};
 use streamcast_auth::{AuthAction, AuthResource, TICKET_LIFETIME};
 use streamcast_proto::WebSocketCloseReason;
 use streamcast_streams::BatchApiError;
-use streamcast_sys::{BrokerTelemetry, clock_ahead_s};
+use streamcast_sys::{ProcessState, clock_ahead_s};
 use tower::ServiceExt;
 
 use super::auth::access::ACCESS_PATH;
@@ -51,7 +51,7 @@ const TICKETS_PATH: &str = "/v1/tickets";
 /// State shared by all HTTP connections: settings, limits, counters and the router.
 pub(crate) struct HttpRequestDispatcher {
     pub settings: HttpSettings,
-    pub telemetry: Arc<BrokerTelemetry>,
+    pub process: Arc<ProcessState>,
     pub health: BrokerReadinessChannel,
     pub admission: RequestAdmission,
     /// Recent telemetry samples for the console.
@@ -70,7 +70,7 @@ impl HttpRequestDispatcher {
     ///
     /// # Errors
     /// Only if the prometheus crate rejects a metric name, which is a bug.
-    pub(crate) fn new(settings: HttpSettings, telemetry: Arc<BrokerTelemetry>) -> Result<Arc<Self>, HttpServerError> {
+    pub(crate) fn new(settings: HttpSettings, process: Arc<ProcessState>) -> Result<Arc<Self>, HttpServerError> {
         let start_error = |error: prometheus::Error| HttpServerError::Start(std::io::Error::other(error));
         let responses_total = Opts::new(
             "streamcast_http_answers_total",
@@ -104,7 +104,7 @@ impl HttpRequestDispatcher {
                 query,
                 forwarder,
                 settings,
-                telemetry,
+                process,
                 health,
                 admission,
                 history,
@@ -357,7 +357,7 @@ impl HttpRequestDispatcher {
             return rejection;
         }
         let visible = |name: &str| caller.allows(AuthAction::StatsRead, AuthResource::Stream(name));
-        match stats::document(&self.telemetry, visible, SystemTime::now(), Instant::now()) {
+        match stats::document(&self.process, visible, SystemTime::now(), Instant::now()) {
             Ok(document) => json(StatusCode::OK, document),
             Err(error) => internal_error(&error),
         }
@@ -413,7 +413,7 @@ impl HttpRequestDispatcher {
                 "1 if the last reload of the policy and certificates failed or is still running, \
                      otherwise 0.",
                 usize::from(
-                    self.telemetry.is_reload_unfinished.load(Relaxed)
+                    self.process.is_reload_unfinished.load(Relaxed)
                         || self.settings.authenticator.has_reload_failed()
                         || certificates.is_some_and(|it| it.has_reload_failed()),
                 ),
@@ -451,7 +451,7 @@ impl HttpRequestDispatcher {
             }
             families.extend(inboxes.collect());
         }
-        match metrics::render(&self.telemetry, self.health.readiness() == BrokerReadiness::Ready, families) {
+        match metrics::render(&self.process, self.health.readiness() == BrokerReadiness::Ready, families) {
             Ok(text) => with_content_type(StatusCode::OK, metrics::MEDIA_TYPE, text),
             Err(error) => internal_error(&error),
         }
@@ -459,13 +459,13 @@ impl HttpRequestDispatcher {
 
     fn ready(&self) -> Response<Body> {
         let readiness = self.health.readiness();
-        let streams = self.telemetry.streams();
-        let fenced = streams.iter().filter(|stream| stream.is_fenced.load(Relaxed)).count();
+        let streams = self.process.streams();
+        let fenced = streams.iter().filter(|stream| stream.status.get().is_fenced).count();
         let status = match readiness {
             BrokerReadiness::Ready if self.settings.node.get().is_log_unavailable => {
                 return json(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"log_unavailable"}"#.to_owned());
             }
-            BrokerReadiness::Ready if self.telemetry.relay.is_cut_off() => {
+            BrokerReadiness::Ready if self.process.upstreams.is_cut_off() => {
                 return json(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"upstream_unavailable"}"#.to_owned());
             }
             // A broker that still owns a stream must stay in its load balancer. One that has been replaced must not.

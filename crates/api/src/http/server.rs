@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_shards::{ConnectionLimit, ParsedRequestHead, is_unix_socket, parse_request_head, peer_address};
 use streamcast_streams::VALIDATOR_STACK_BYTES;
-use streamcast_sys::{BrokerTelemetry, LogRateLimiter};
+use streamcast_sys::{LogRateLimiter, ProcessState};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
@@ -56,10 +56,10 @@ pub enum HttpConnectionRejectedError {
 /// Fails if the thread or its runtime cannot be created.
 pub fn start_http_server(
     settings: HttpSettings,
-    telemetry: Arc<BrokerTelemetry>,
+    process: Arc<ProcessState>,
     init_thread: impl FnOnce() + Send + 'static,
 ) -> Result<HttpServerHandle, HttpServerError> {
-    let app = HttpRequestDispatcher::new(settings, telemetry)?;
+    let app = HttpRequestDispatcher::new(settings, process)?;
     let (adopted, incoming) = mpsc::unbounded_channel();
     let (stopping, stop) = watch::channel(None);
     let runtime = Builder::new_current_thread().thread_stack_size(VALIDATOR_STACK_BYTES).enable_all().build()?;
@@ -140,7 +140,7 @@ impl HttpServerHandle {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let (http, mut stopping) = (self.clone(), self.0.stopping.subscribe());
         self.0.runtime.spawn(async move {
-            let _vital = http.0.app.telemetry.panic_monitor.guard("the control API listener");
+            let _vital = http.0.app.process.panic_monitor.guard("the control API listener");
             let mut log_limiter = LogRateLimiter::default();
             let limit = http.connection_limit();
             let reserve = Arc::new(Semaphore::new(limit.control_reserve()));
@@ -220,7 +220,7 @@ impl HttpServerHandle {
     pub fn start_sampler(&self, publish: impl Fn(Vec<u8>) + Send + 'static) {
         let app = &self.0.app;
         let stats_path = app.settings.stats_path.clone();
-        console::spawn_sampler(&self.0.runtime, app.telemetry.clone(), app.history.clone(), stats_path, publish);
+        console::spawn_sampler(&self.0.runtime, app.process.clone(), app.history.clone(), stats_path, publish);
     }
 
     /// The HTTP server's tokio runtime, which can also run other background tasks such as signal handlers.
@@ -258,8 +258,7 @@ async fn run(
 ) {
     let stop_signal = stopping.clone();
     if let Some(batches) = &app.settings.batches {
-        let (waiters, vital) =
-            (batches.waiters().clone(), app.telemetry.panic_monitor.guard("the commit dispatch task"));
+        let (waiters, vital) = (batches.waiters().clone(), app.process.panic_monitor.guard("the commit dispatch task"));
         tokio::spawn(async move {
             let _vital = vital;
             waiters.run().await;
@@ -268,7 +267,7 @@ async fn run(
         batches.resume();
     }
     for queue in [&app.admission.idle, &app.admission.blocked] {
-        let (queue, vital) = (Arc::clone(queue), app.telemetry.panic_monitor.guard("a connection eviction task"));
+        let (queue, vital) = (Arc::clone(queue), app.process.panic_monitor.guard("a connection eviction task"));
         tokio::spawn(async move {
             let _vital = vital;
             queue.evict_forever().await;

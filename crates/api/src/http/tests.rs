@@ -7,7 +7,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use streamcast_session::{ReloadableTlsConfig, TlsFiles};
-use streamcast_sys::{BrokerTelemetry, StreamCounters};
+use streamcast_sys::{ProcessState, SharedStreamState};
 
 use super::{HttpServerError, HttpServerHandle, HttpSettings, HttpUpgradeRequest, start_http_server};
 
@@ -21,14 +21,14 @@ pub(super) struct TestServer {
 
 /// Starts a server whose connections are handed off after up to `read_first` bytes have been read.
 pub(super) fn test_server(read_first: usize, change: impl FnOnce(&mut HttpSettings)) -> TestServer {
-    let telemetry = Arc::new(BrokerTelemetry::new(2));
-    telemetry.add_stream(Arc::new(StreamCounters::new("r", true, Some(1))));
+    let process = Arc::new(ProcessState::new(2));
+    process.add_stream(Arc::new(SharedStreamState::new("r", true, Some(1))));
     let (upgrades, upgraded) = mpsc::channel();
     let mut settings = HttpSettings::new(Arc::new(move |socket, head, leftover, _| {
         let _ = upgrades.send((socket, head, leftover));
     }));
     change(&mut settings);
-    let handle = start_http_server(settings, telemetry, || {}).expect("started");
+    let handle = start_http_server(settings, process, || {}).expect("started");
     let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
     let address = listener.local_addr().expect("an address");
     let adopting = handle.clone();
@@ -382,7 +382,7 @@ fn a_stop_ends_idle_connections_at_once_and_stuck_ones_at_the_deadline() {
 fn panicked_thread_is_reported() {
     let settings = HttpSettings::new(Arc::new(|_, _, _, _| {}));
     let handle =
-        start_http_server(settings, Arc::new(BrokerTelemetry::new(1)), || panic!("for this test")).expect("started");
+        start_http_server(settings, Arc::new(ProcessState::new(1)), || panic!("for this test")).expect("started");
     while !handle.has_ended() {
         std::thread::yield_now();
     }

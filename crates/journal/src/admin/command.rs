@@ -445,7 +445,7 @@ impl CommandContext<'_> {
     /// command from the log cannot be refused, so it also detaches a served stream.
     pub(crate) fn require_unserved(&mut self, stream: u32) -> Result<(), JournalError> {
         if let Some(state) = self.writer.as_mut().and_then(|writer| writer.stream(stream))
-            && state.counters.is_some()
+            && state.shared.is_some()
             && !matches!(self.role, TransactionRole::Applied { .. })
         {
             return Err(JournalError::StreamServed { name: state.name.clone() });

@@ -9,7 +9,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use streamcast_proto::JournalStreamMetadata;
-use streamcast_sys::StreamCounters;
+use streamcast_sys::SharedStreamState;
 
 use super::command::{Command, CommandOutcome};
 use super::view::JournalView;
@@ -119,17 +119,17 @@ impl WriterAdminHandle<'_> {
         &mut self,
         stream: u32,
         group_commit: bool,
-        counters: impl FnOnce(&JournalStreamMetadata) -> Arc<StreamCounters>,
+        shared: impl FnOnce(&JournalStreamMetadata) -> Arc<SharedStreamState>,
     ) -> Result<JournalStreamMetadata, JournalError> {
         let (record, last_ts_us) = self.require(stream)?;
         let fail = |source| JournalError::sql("load a stream's state", self.path, source);
         let validator = receipts::validator(self.connection, stream).map_err(fail)?;
-        let counters = counters(&record);
-        journal::init_row_counters(self.connection, &record, &counters).map_err(fail)?;
+        let shared = counters(&record);
+        journal::init_row_state(self.connection, &record, &shared).map_err(fail)?;
         let state = WriterStreamState {
             validator,
             is_closed: *self.writer.is_closed,
-            ..WriterStreamState::new(&record, last_ts_us, group_commit, Some(counters))
+            ..WriterStreamState::new(&record, last_ts_us, group_commit, Some(shared))
         };
         match self.writer.stream(stream) {
             Some(attached) => *attached = state,

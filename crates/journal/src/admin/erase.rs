@@ -199,11 +199,11 @@ impl CommandContext<'_> {
         // If the query for the stream's last remaining row fails, use the erasure's own offset instead of returning an
         // error, because the erasure is already committed.
         let rows_end = state.trailing_holes.rows_end(self.connection, stream, end).unwrap_or(marker);
-        let (tag, counters) = (state.tag, state.counters.clone());
+        let (tag, shared) = (state.tag, state.shared.clone());
         writer.high_watermarks.record(stream, tag, end);
-        if let Some(counters) = counters {
+        if let Some(shared) = shared {
             counters.note_erased_tail(rows_end, end);
-            counters.end_offset.store(end, std::sync::atomic::Ordering::Release);
+            shared.end_offset.store(end, std::sync::atomic::Ordering::Release);
         }
         let block = EncodedFrameBatch { end_offset: Some(end), erased_offsets, ..EncodedFrameBatch::default() };
         writer.advanced_streams.push((stream, Arc::new(block), 0, ts_us));

@@ -17,10 +17,10 @@ impl CommandContext<'_> {
         below: i64,
         limits: EvictionTransactionLimits,
     ) -> Result<EvictionProgress, JournalError> {
-        let (end, counters) = match self.writer.as_mut().and_then(|writer| writer.stream(stream)) {
+        let (end, shared) = match self.writer.as_mut().and_then(|writer| writer.stream(stream)) {
             Some(state) => {
                 let last_ts_us = Some(state.last_ts_us).filter(|ts_us| *ts_us != i64::MIN);
-                (StreamEndPosition { offset: state.end.durable(), last_ts_us }, state.counters.clone())
+                (StreamEndPosition { offset: state.end.durable(), last_ts_us }, state.shared.clone())
             }
             None => {
                 let (record, last_ts_us) = self.view().require(stream)?;
@@ -29,8 +29,8 @@ impl CommandContext<'_> {
         };
         let step =
             self.transact("evict sealed rows", |connection| eviction::step(connection, stream, below, end, limits))?;
-        if let (Some(evicted_below), Some(counters)) = (step.evicted_below, counters) {
-            counters.lake.set_evicted_end(evicted_below);
+        if let (Some(evicted_below), Some(shared)) = (step.evicted_below, shared) {
+            shared.lake.set_evicted_end(evicted_below);
         }
         Ok(step)
     }

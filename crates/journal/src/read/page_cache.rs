@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 use streamcast_proto::{FilterCandidateRows, RowsByColumnValueIndex};
-use streamcast_sys::{BrokerTelemetry, throttle};
+use streamcast_sys::{ProcessState, throttle};
 
 use super::encoder::{PageEncoder, RowPage};
 use super::page::{MAX_SCANNED_BYTES, PageExtent, PageReadError, ReplayPageQuery, THROTTLE_INTERVAL_ROWS};
@@ -106,12 +106,12 @@ struct CachedPageList {
 /// Cache of recently read replay pages, shared by the reader threads.
 pub(crate) struct ReplayPageCache {
     pages: Mutex<CachedPageList>,
-    telemetry: Arc<BrokerTelemetry>,
+    process: Arc<ProcessState>,
 }
 
 impl ReplayPageCache {
-    pub(crate) fn new(telemetry: Arc<BrokerTelemetry>) -> Self {
-        Self { pages: Mutex::default(), telemetry }
+    pub(crate) fn new(process: Arc<ProcessState>) -> Self {
+        Self { pages: Mutex::default(), process }
     }
 
     fn pages(&self) -> MutexGuard<'_, CachedPageList> {
@@ -188,12 +188,12 @@ impl ReplayPageCache {
         while let Some(oldest) = list.pop_front_if(|it| *charged_bytes > MAX_BYTES || now >= it.read_at + CACHE_TTL) {
             *charged_bytes -= oldest.charged_bytes();
         }
-        self.telemetry.writer.replay_cache_bytes.store(*charged_bytes as u64, Relaxed);
+        self.process.metrics.writer.replay_cache_bytes.store(*charged_bytes as u64, Relaxed);
     }
 
     /// Counts the rows of a cache hit and returns its extent.
     fn record_hit(&self, query: &ReplayPageQuery<'_>, rows: u32, next: i64) -> PageExtent {
-        self.telemetry.writer.replay_shared_rows_total.fetch_add(u64::from(rows), Relaxed);
+        self.process.metrics.writer.replay_shared_rows_total.fetch_add(u64::from(rows), Relaxed);
         PageExtent { rows, next, done: next >= query.until }
     }
 
@@ -369,7 +369,7 @@ mod tests {
             connection.execute_batch(&format!("{tables} {}", database::create_batches(1))).expect("created");
             let body: String = (0..30).map(|row| format!("{{\"t\":\"{}\"}}\n", "x".repeat(row * 7))).collect();
             connection.execute("INSERT INTO batches_1 VALUES (1, 30, 5, NULL, ?1, NULL)", [body]).expect("inserted");
-            Self { connection, cache: ReplayPageCache::new(Arc::new(BrokerTelemetry::new(1))) }
+            Self { connection, cache: ReplayPageCache::new(Arc::new(ProcessState::new(1))) }
         }
 
         /// Reads through the cache and compares the page with the stored rows. Returns the number of rows that came from
@@ -385,7 +385,7 @@ mod tests {
             let (covered, mut stored) = (ReplayPageQuery { until: extent.next, ..*query }, RowPage::default());
             page::read(connection, archive, &covered, false, &mut stored, None).expect("read");
             assert_eq!((extent.rows as usize, page), (stored.len(), (key, stored)));
-            (cache.telemetry.writer.replay_shared_rows_total.swap(0, Relaxed), encoder.rows.len())
+            (cache.process.metrics.writer.replay_shared_rows_total.swap(0, Relaxed), encoder.rows.len())
         }
     }
 
@@ -457,7 +457,7 @@ mod tests {
     #[test]
     fn cache_is_bounded_and_expires() {
         let Fixture { cache, .. } = Fixture::new();
-        let cached_bytes = || cache.telemetry.writer.replay_cache_bytes.load(Relaxed) as usize;
+        let cached_bytes = || cache.process.metrics.writer.replay_cache_bytes.load(Relaxed) as usize;
         for (page_bytes, max_pages) in [(1 << 20, 16), (10, 1_024)] {
             for from in 0..2 * max_pages as i64 {
                 let extent = PageExtent { rows: 1, next: from + 1, done: false };

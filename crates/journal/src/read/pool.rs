@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use rusqlite::Connection;
 use streamcast_proto::{ReplayDecision, ReplayStartRequest};
-use streamcast_sys::BrokerTelemetry;
+use streamcast_sys::ProcessState;
 
 use super::archive::RowArchive;
 use super::encoder::PageEncoder;
@@ -242,16 +242,16 @@ impl ReaderPool {
         archive: &Arc<dyn RowArchive>,
         threads: usize,
         on_thread_start: impl Fn() + Clone + Send + 'static,
-        telemetry: Arc<BrokerTelemetry>,
+        process: Arc<ProcessState>,
     ) -> Result<Self, JournalError> {
         let (requests, queue) = ReaderRequestQueue::shared(Weak::new());
         let (to_remote, remote_queue) = ReaderRequestQueue::shared(Arc::downgrade(&queue));
-        let waiting = Arc::clone(&telemetry.writer.replay_waiting_requests);
+        let waiting = Arc::clone(&process.load.replay_waiting_requests);
         let closing = Arc::new(AtomicBool::new(false));
         let handle = ReaderPoolHandle { backend: ReaderBackend::Pool(requests), waiting: Arc::clone(&waiting) };
         let mut readers =
             Self { handle, threads: Vec::new(), remote_threads: Vec::new(), closing: Arc::clone(&closing) };
-        let cache = Arc::new(ReplayPageCache::new(Arc::clone(&telemetry)));
+        let cache = Arc::new(ReplayPageCache::new(Arc::clone(&process)));
         let limiter = Arc::new(Mutex::new(RemoteReadConcurrencyLimiter::new(REMOTE_THREADS_PER_LOCATION)));
         let reader = |connection, queue: &Arc<Mutex<ReaderRequestQueue>>, remote| ReaderThread {
             path: path.to_owned(),
@@ -263,7 +263,7 @@ impl ReaderPool {
             cache: Arc::clone(&cache),
             closing: Arc::clone(&closing),
             waiting: Arc::clone(&waiting),
-            telemetry: Arc::clone(&telemetry),
+            process: Arc::clone(&process),
         };
         let start = |name: String, reader: ReaderThread| {
             let on_thread_start = on_thread_start.clone();
@@ -412,12 +412,12 @@ struct ReaderThread {
     cache: Arc<ReplayPageCache>,
     closing: Arc<AtomicBool>,
     waiting: Arc<AtomicUsize>,
-    telemetry: Arc<BrokerTelemetry>,
+    process: Arc<ProcessState>,
 }
 
 impl ReaderThread {
     fn run(mut self) {
-        let _panic_guard = self.telemetry.panic_monitor.guard("journal reader");
+        let _panic_guard = self.process.panic_monitor.guard("journal reader");
         let mut last = (ReadRequestQueueKey::default(), Duration::ZERO);
         while let Some((request, has_peers)) = ReaderRequestQueue::next(&self.queue, last, &self.cache) {
             last = match &request {
@@ -490,8 +490,8 @@ impl ReaderThread {
             (None, None) => Err("no reader is available for remote rows".to_owned()),
         };
         if let Ok(extent) = &outcome {
-            self.telemetry.writer.replay_pages_total.fetch_add(1, Relaxed);
-            self.telemetry.writer.replay_rows_total.fetch_add(u64::from(extent.rows), Relaxed);
+            self.process.metrics.writer.replay_pages_total.fetch_add(1, Relaxed);
+            self.process.metrics.writer.replay_rows_total.fetch_add(u64::from(extent.rows), Relaxed);
         }
         request.job.reply(outcome);
     }

@@ -93,9 +93,9 @@ fn claim_waits_for_a_backfill_and_admin_job_only_when_draining() {
     let backfill = |seqs: std::ops::Range<u64>, token| seqs.for_each(|seq| rig.append_as("p", token, seq, &large(32)));
     let (sender, receiver) = std::sync::mpsc::channel();
     let count = || {
-        let (sender, counters) = (sender.clone(), rig.counters[0].clone());
+        let (sender, shared) = (sender.clone(), rig.shared[0].clone());
         rig.send(WriterJob::Admin(AdminJob::task(move |_| {
-            sender.send(counters.rows_total.load(Relaxed)).expect("send result")
+            sender.send(shared.metrics.rows_total.load(Relaxed)).expect("send result")
         })));
     };
     rig.claim("p", 1);
@@ -111,7 +111,7 @@ fn claim_waits_for_a_backfill_and_admin_job_only_when_draining() {
     count();
     drop(held);
     assert!(rig.claimed().0 >= 20, "the mark covers what the older holder had queued");
-    let other = rig.counters[1].clone();
+    let other = rig.shared[1].clone();
     rig.stop();
     assert_eq!((Vec::from_iter(receiver.try_iter()), other.rows_total.load(Relaxed)), (vec![8, 60], 40));
 }
@@ -177,7 +177,7 @@ proptest! {
         drop(held);
         let mut answered = rig.outcomes(expected.len());
         answered.sort_by_key(|(token, _)| *token);
-        prop_assert_eq!((answered, rig.telemetry.writer.queued_bytes.load(Relaxed)), (expected, 0));
+        prop_assert_eq!((answered, rig.process.load.queued_bytes.load(Relaxed)), (expected, 0));
         rig.stop();
     }
 }

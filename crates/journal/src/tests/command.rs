@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rusqlite::Connection;
 use streamcast_proto::{EmptyOffsetRange, RowErasureRecord, json};
-use streamcast_sys::StreamCounters;
+use streamcast_sys::SharedStreamState;
 
 use super::registry::{accept, declaration};
 use super::support::{TestJournal, run_admin, settings, spec};
@@ -163,8 +163,8 @@ fn end_of_a_served_stream_changes_only_after_it_is_detached() {
     for command in changes {
         rig.apply(command).expect("applied");
     }
-    let counters: Arc<StreamCounters> = Arc::clone(&rig.counters[0]);
-    run_admin(&rig, |writer| writer.attach(1, true, |_| counters)).expect("attached");
+    let shared: Arc<SharedStreamState> = Arc::clone(&rig.shared[0]);
+    run_admin(&rig, |writer| writer.attach(1, true, |_| shared)).expect("attached");
     rig.append(1, 1, 0, &["{}"]);
     assert_eq!(rig.outcomes(1), [(1, AppendOutcome::Ok { prior: Vec::new(), first: 150, count: 1 })]);
     rig.stop();

@@ -33,12 +33,12 @@ fn rows_get_adjacent_offsets_and_frames_carry_them() {
     assert_eq!(rig.outcomes(1), [(8, ok(1, 2))]);
     rig.append(1, 7, 300, &[r#"{"x":2}"#, r#"{"x":3}"#]);
     assert_eq!(rig.outcomes(1), [(7, ok(2, 2))]);
-    assert_eq!(rig.counters[0].end_offset.load(Relaxed), 4);
-    assert_eq!(rig.counters[0].rows_total.load(Relaxed), 3);
-    assert_eq!(rig.counters[0].last_send_us.load(Relaxed), 300);
-    assert_eq!(rig.counters[0].queued_rows.load(Relaxed), 0);
-    assert_eq!(rig.telemetry.writer.queued_bytes.load(Relaxed), 0);
-    assert_eq!(rig.telemetry.writer.commit_us.count(), 3);
+    assert_eq!(rig.shared[0].end_offset.load(Relaxed), 4);
+    assert_eq!(rig.shared[0].metrics.rows_total.load(Relaxed), 3);
+    assert_eq!(rig.shared[0].last_send_us.load(Relaxed), 300);
+    assert_eq!(rig.shared[0].queued_rows.load(Relaxed), 0);
+    assert_eq!(rig.process.load.queued_bytes.load(Relaxed), 0);
+    assert_eq!(rig.process.metrics.writer.commit_us.count(), 3);
     rig.stop();
 }
 
@@ -50,7 +50,7 @@ fn merged_frames_are_counted_individually() {
     [1, 3].into_iter().for_each(|first_row| frames.push(first_row));
     rig.send(WriterJob::Append(AppendRequest {
         stream: 1,
-        generation: rig.counters[0].generation,
+        generation: rig.shared[0].generation,
         token: 7,
         claim: None,
         first_seq: None,
@@ -60,7 +60,7 @@ fn merged_frames_are_counted_individually() {
         insert: None,
     }));
     assert_eq!(rig.outcomes(1), [(7, ok(1, 5))]);
-    assert_eq!(rig.telemetry.writer.frames_total.load(Relaxed), 3);
+    assert_eq!(rig.process.metrics.writer.frames_total.load(Relaxed), 3);
     rig.stop();
 }
 
@@ -97,7 +97,7 @@ fn frames_without_subscribers_are_counted_but_not_encoded() {
         assert_eq!((*rows, *last_ts_us, block.end_offset), (2, 100, Some(3)));
         blocks.push((block.count(), block.frames.len()));
     }
-    let counted = |stream: u32| rig.counters[stream as usize - 1].frame_bytes_total.load(Relaxed);
+    let counted = |stream: u32| rig.shared[stream as usize - 1].frame_bytes_total.load(Relaxed);
     assert_eq!(blocks, [(2, counted(1) as usize), (0, 0)]);
     assert_eq!(counted(1), counted(UNSUBSCRIBED_STREAM));
     rig.stop();
@@ -285,7 +285,7 @@ fn sequence_numbers_are_checked_in_queue_order() {
     ];
     assert_eq!(rig.outcomes(6), expected);
     assert_eq!(
-        rig.telemetry.writer.frames_total.load(std::sync::atomic::Ordering::Relaxed),
+        rig.process.metrics.writer.frames_total.load(std::sync::atomic::Ordering::Relaxed),
         4,
         "the duplicate and the gap are not counted"
     );
@@ -333,6 +333,6 @@ fn newest_claim_wins_and_its_mark_covers_queued_frames() {
     assert!(at("1 Ok") < at("superseded 1") && at("superseded 1") < at("claimed 2 at least 2"), "{seen:?}");
     assert!(seen.contains(&"1 Fenced".to_owned()), "{seen:?}");
     assert!(at("2 Ok") > at("1 Fenced"), "{seen:?}");
-    assert_eq!(rig.counters[0].queued_rows.load(Relaxed), 0);
+    assert_eq!(rig.shared[0].queued_rows.load(Relaxed), 0);
     rig.stop();
 }

@@ -135,7 +135,7 @@ fn delivered_and_acknowledged_rows_survive_sigkill_exactly_once() {
         observe_and_kill(&mut child, &mut observed, 1 + rng.below(3000));
         let rig = TestJournal::start_with(dir.path(), &specs(), frequent_checkpoints());
         for (index, observed) in observed.iter_mut().enumerate() {
-            let end = rig.counters[index].end_offset.load(std::sync::atomic::Ordering::Relaxed);
+            let end = rig.shared[index].end_offset.load(std::sync::atomic::Ordering::Relaxed);
             let stored = texts(&rig.replay(index as u32 + 1, 1, end, 1 << 16).0);
             assert_eq!(stored.len() as i64, end - 1, "round {round}: offsets are dense");
             assert!(observed.acknowledged_end <= end, "round {round}: acknowledged rows are missing");
@@ -197,14 +197,14 @@ fn check_power_loss(wal_reserve_bytes: u64) {
         disk.write_crash_image(copy.path(), || rng.below(2) < keep);
         let after = TestJournal::start_with(copy.path(), &specs(), small.clone());
         for (index, end) in ends.into_iter().enumerate() {
-            let found = after.counters[index].end_offset.load(std::sync::atomic::Ordering::Relaxed);
+            let found = after.shared[index].end_offset.load(std::sync::atomic::Ordering::Relaxed);
             assert_eq!(found, end, "cut {cut}: rows of stream {}", index + 1);
             let stream = index as u32 + 1;
             assert!(after.replay(stream, 1, end, 1 << 20).0 == rig.replay(stream, 1, end, 1 << 20).0, "cut {cut}");
         }
         after.stop();
     }
-    assert!(rig.telemetry.writer.checkpoints_total.load(std::sync::atomic::Ordering::Relaxed) > 3);
+    assert!(rig.process.metrics.writer.checkpoints_total.load(std::sync::atomic::Ordering::Relaxed) > 3);
     rig.stop();
 
     // A clean stop truncates the WAL without a sync. The old WAL may reappear, but must not undo a later commit.

@@ -90,7 +90,7 @@ fn batch_is_evicted_with_its_last_live_row() {
 fn rows_end_excludes_trailing_erased_rows() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
-    let rows_end = |rig: &TestJournal, end| rig.counters[0].rows_end(end);
+    let rows_end = |rig: &TestJournal, end| rig.shared[0].rows_end(end);
     publish(&rig, &mut 1, &[5]);
     assert_eq!(rows_end(&rig, 6), 6);
     // Each case is the erased offset, the resulting end offset, and the offset after the last row.
@@ -108,7 +108,7 @@ fn rows_end_excludes_trailing_erased_rows() {
 fn rows_end_skips_long_runs_of_holes() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
-    let rows_end_without = |offsets: &[i64]| rig.counters[0].rows_end(erase(&rig, offsets, None).offset + 1);
+    let rows_end_without = |offsets: &[i64]| rig.shared[0].rows_end(erase(&rig, offsets, None).offset + 1);
     // Twice: publish 12,000 rows, keep the first, and turn each other row into a separate hole.
     for first in [1, 12_003] {
         publish(&rig, &mut { first }, &[12_000]);
@@ -119,7 +119,7 @@ fn rows_end_skips_long_runs_of_holes() {
     assert_eq!(rows_end_without(&[12_003]), 2);
     rig.stop();
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
-    assert_eq!(rig.counters[0].rows_end(24_006), 2, "after a restart");
+    assert_eq!(rig.shared[0].rows_end(24_006), 2, "after a restart");
     rig.stop();
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_faults::{FaultyCall, inject_fault};
-use streamcast_sys::StreamCounters;
+use streamcast_sys::SharedStreamState;
 
 use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, ok, run_admin, settings, spec, texts, wait_for_checkpoint};
 use crate::{
@@ -55,9 +55,9 @@ fn full_disk_fails_frames_without_advancing_offsets() {
             && failed(&behind[1..]),
         "{behind:?}"
     );
-    assert!(rig.telemetry.writer.failed_commits_total.load(Relaxed) >= 2);
-    assert_eq!(rig.counters[0].end_offset.load(Relaxed), 2);
-    assert_eq!(rig.counters[0].queued_rows.load(Relaxed), 0);
+    assert!(rig.process.metrics.writer.failed_commits_total.load(Relaxed) >= 2);
+    assert_eq!(rig.shared[0].end_offset.load(Relaxed), 2);
+    assert_eq!(rig.shared[0].queued_rows.load(Relaxed), 0);
     drop(full);
     rig.append_as("p", 1, 2, &[r#"{"n":2}"#]);
     assert_eq!(rig.outcomes(1), [(1, ok(2, 1))]);
@@ -135,7 +135,7 @@ fn frames_for_a_detached_stream_release_their_queue_credit() {
     rig.append(1, 2, 0, &["{}"]);
     let outcomes = rig.outcomes(2);
     assert!(outcomes.contains(&(2, ok(1, 1))) && !outcomes.contains(&(1, ok(1, 1))), "{outcomes:?}");
-    assert_eq!(rig.telemetry.writer.queued_bytes.load(Relaxed), 0);
+    assert_eq!(rig.process.load.queued_bytes.load(Relaxed), 0);
     rig.stop();
 }
 
@@ -143,20 +143,20 @@ fn frames_for_a_detached_stream_release_their_queue_credit() {
 fn jobs_from_an_earlier_generation_are_rejected() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let mut rig = TestJournal::start(dir.path(), &[spec("a")]);
-    let new_counters = Arc::new(StreamCounters::new("a", true, None));
-    let counters = Arc::clone(&new_counters);
+    let new_state = Arc::new(SharedStreamState::new("a", true, None));
+    let shared = Arc::clone(&new_state);
     run_admin(&rig, |context| {
         context.detach(1);
-        context.attach(1, true, |_| counters).expect("re-attach stream")
+        context.attach(1, true, |_| shared).expect("re-attach stream")
     });
     rig.append(1, 1, 0, &["{}"]);
     assert!(failed(&rig.outcomes(1)));
     rig.claim("p", 2);
     assert!(matches!(rig.event(), SinkEvent::ClaimFailed));
-    rig.counters[0] = new_counters;
+    rig.shared[0] = new_state;
     rig.append(1, 3, 0, &["{}"]);
     assert_eq!(rig.outcomes(1), [(3, ok(1, 1))]);
-    assert_eq!(rig.telemetry.writer.queued_bytes.load(Relaxed), 0);
+    assert_eq!(rig.process.load.queued_bytes.load(Relaxed), 0);
     rig.stop();
 }
 

@@ -133,7 +133,7 @@ fn insert_from_an_earlier_generation_leaves_the_queue_gauge_unchanged() {
     let late = AppendRequest { generation: rig.generation(1).wrapping_sub(1), ..request(&rig, 1, None, 9, 0) };
     rig.jobs.send(WriterJob::Append(late)).expect("the writer runs");
     assert!(matches!(rig.outcomes(1)[0].1, AppendOutcome::CommitFailed(_)));
-    assert_eq!(rig.counters[0].queued_rows.load(Relaxed), 0);
+    assert_eq!(rig.shared[0].queued_rows.load(Relaxed), 0);
     rig.stop();
 }
 
@@ -151,7 +151,7 @@ fn receipts_of_a_transaction_that_failed_are_not_counted() {
     let _fault = fail_once();
     let key = IdempotencyKey { operation: IdempotentRequestKind::Erase, key: "lost".to_owned(), body_hash: [0; 32] };
     assert!(rig.erase(1, &[1], Some(&key), 0).is_err());
-    assert_eq!(rig.telemetry.writer.receipts.load(Relaxed), 1);
+    assert_eq!(rig.process.metrics.writer.receipts.load(Relaxed), 1);
     rig.stop();
 }
 
@@ -162,9 +162,9 @@ fn receipt_count_includes_erasures_and_drops_on_purge() {
     insert(&rig, 1, Some(("k", 1)), 1, 0);
     let key = IdempotencyKey { operation: IdempotentRequestKind::Erase, key: "k".to_owned(), body_hash: [0; 32] };
     rig.erase(1, &[1], Some(&key), 0).expect("erased");
-    assert_eq!(rig.telemetry.writer.receipts.load(Relaxed), 2);
+    assert_eq!(rig.process.metrics.writer.receipts.load(Relaxed), 2);
     rig.apply(Command::PurgeDeleted { stream: 1 }).expect("purged");
-    assert_eq!(rig.telemetry.writer.receipts.load(Relaxed), 0);
+    assert_eq!(rig.process.metrics.writer.receipts.load(Relaxed), 0);
     rig.stop();
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crossbeam_channel::{bounded, unbounded};
 use rusqlite::Connection;
 use streamcast_proto::{DurableStreamSpec, ReplayDecision, ReplayStartPosition, ReplayStartRequest};
-use streamcast_sys::BrokerTelemetry;
+use streamcast_sys::ProcessState;
 
 use super::support::{
     RecordingSink, SinkEvent, TEST_TIMEOUT, TestJournal, ok, request, settings, spec, texts, wait_for_checkpoint,
@@ -19,7 +19,7 @@ use crate::{
 };
 
 fn wal_bytes(rig: &TestJournal) -> u64 {
-    rig.telemetry.writer.wal_bytes.load(Relaxed)
+    rig.process.metrics.writer.wal_bytes.load(Relaxed)
 }
 
 /// Commits `count` rows of 4 KB, one per transaction.
@@ -44,7 +44,7 @@ fn wal_is_reset_and_keeps_its_file_size() {
         longest = longest.max(wal_bytes(&rig));
         wait_for_checkpoint(&rig);
     }
-    assert!(rig.telemetry.writer.checkpoints_total.load(Relaxed) >= 3);
+    assert!(rig.process.metrics.writer.checkpoints_total.load(Relaxed) >= 3);
     let file = dir.path().join("journal.db-wal").metadata().expect("file exists").len();
     assert!(longest < 4 << 20, "the WAL grew to {longest} bytes for 800 rows of 4 KB");
     assert!(file >= 1 << 20, "the WAL file has {file} bytes");
@@ -182,8 +182,8 @@ fn admin_job_waits_for_draining_streams_and_stop_for_all() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig =
         TestJournal::start(dir.path(), &["a", "b"].map(|name| DurableStreamSpec { group_commit: false, ..spec(name) }));
-    let counters = [0, 1].map(|stream| Arc::clone(&rig.counters[stream]));
-    let rows = move || counters.each_ref().map(|counters| counters.rows_total.load(Relaxed));
+    let shared = [0, 1].map(|stream| Arc::clone(&rig.shared[stream]));
+    let rows = move || counters.each_ref().map(|shared| shared.metrics.rows_total.load(Relaxed));
     let (release, held) = bounded::<()>(0);
     rig.send(WriterJob::Admin(AdminJob::task(move |_| held.recv().unwrap_or_default())));
     (0..200).for_each(|token| rig.append(1 + token as u32 % 2, token, 0, &["{}"]));
@@ -208,7 +208,7 @@ fn cancelled_page_request_is_skipped() {
         let reply = Box::new(move |page| sender.send(page).unwrap_or_default());
         rig.reader.page(ReplayPageRequest { requester: Some(requester), ..request(1, 1..1, reply) });
         answer.recv_timeout(TEST_TIMEOUT).expect("cancelled requests are answered too");
-        assert_eq!(rig.telemetry.writer.replay_pages_total.load(Relaxed), pages);
+        assert_eq!(rig.process.metrics.writer.replay_pages_total.load(Relaxed), pages);
     }
     rig.stop();
 }
@@ -248,7 +248,7 @@ fn full_read_queue_rejects_requests() {
     }
     let rejected: Vec<ReplayPage> = pages.try_iter().collect();
     assert_eq!(rejected, [ReplayPage::Failed("too many queued replay requests".to_owned())]);
-    assert_eq!(rig.telemetry.writer.replay_waiting_requests.load(Relaxed), MAX_QUEUED_READS);
+    assert_eq!(rig.process.load.replay_waiting_requests.load(Relaxed), MAX_QUEUED_READS);
     drop(release);
     for _ in 0..MAX_QUEUED_READS {
         assert!(matches!(pages.recv_timeout(TEST_TIMEOUT), Ok(ReplayPage::Rows { done: true, .. })));
@@ -299,7 +299,7 @@ fn stop_times_out() {
     journal.declare(&spec("a")).expect("created");
     let (release, held) = bounded::<()>(1);
     let sink = CallbackSink(move || held.recv().unwrap_or_default());
-    let writer = journal.start(Box::new(sink), BrokerTelemetry::new(1).into(), None).expect("starts");
+    let writer = journal.start(Box::new(sink), ProcessState::new(1).into(), None).expect("starts");
     let jobs = writer.sender();
     jobs.send(append(1)).expect("writer is running");
     let late = writer.stop(Duration::from_millis(20));
@@ -313,7 +313,7 @@ fn panicked_writer_is_reported_and_rejects_jobs() {
     let mut journal = open_journal(dir.path(), settings()).expect("open");
     journal.declare(&spec("a")).expect("created");
     let writer = journal
-        .start(Box::new(CallbackSink(|| panic!("intentional panic"))), BrokerTelemetry::new(1).into(), None)
+        .start(Box::new(CallbackSink(|| panic!("intentional panic"))), ProcessState::new(1).into(), None)
         .expect("starts");
     let jobs = writer.sender();
     jobs.send(append(1)).expect("writer is running");
@@ -327,7 +327,7 @@ fn rows_for_an_unknown_stream_are_rejected() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let journal = open_journal(dir.path(), settings()).expect("open");
     let (sender, events) = unbounded();
-    let writer = journal.start(Box::new(RecordingSink(sender)), BrokerTelemetry::new(1).into(), None).expect("starts");
+    let writer = journal.start(Box::new(RecordingSink(sender)), ProcessState::new(1).into(), None).expect("starts");
     writer.sender().send(append(7)).expect("writer is running");
     let Ok(SinkEvent::Commit(commit)) = events.recv_timeout(TEST_TIMEOUT) else { panic!("expected a commit") };
     assert_eq!(commit.outcomes.len(), 1);

@@ -65,7 +65,7 @@ fn concurrent_replays_share_pages() {
         let Ok(ReplayPage::Rows { data, done: true, .. }) = pages.recv_timeout(TEST_TIMEOUT) else { panic!("no page") };
         assert_eq!(texts(&frames_of(&data)), live[from - 1..199]);
     }
-    let counters = &rig.telemetry.writer;
+    let counters = &rig.process.metrics.writer;
     assert!(counters.replay_shared_rows_total.load(Relaxed) > counters.replay_rows_total.load(Relaxed) / 2);
     rig.stop();
 }

@@ -10,7 +10,7 @@ use streamcast_proto::{
     DurableStreamSpec, EncodedFrameBatch, PublisherProcessIdentity, ReplayDecision, ReplayStartRequest, RowBatch,
     RowFrameEncoder, SequenceNumber, frame_payload, split_first_frame,
 };
-use streamcast_sys::{BrokerTelemetry, StreamCounters};
+use streamcast_sys::{ProcessState, SharedStreamState};
 
 use crate::{
     AdminJob, AppendOutcome, AppendRequest, Command, CommandOutcome, CommitResultListener, EmptyArchive,
@@ -133,8 +133,8 @@ pub(super) struct TestJournal {
     pub writer: JournalWriter,
     pub jobs: JobSender,
     pub events: Receiver<SinkEvent>,
-    pub telemetry: Arc<BrokerTelemetry>,
-    pub counters: Vec<Arc<StreamCounters>>,
+    pub process: Arc<ProcessState>,
+    pub shared: Vec<Arc<SharedStreamState>>,
     pub readers: ReaderPool,
     pub reader: ReaderPoolHandle,
 }
@@ -157,25 +157,25 @@ impl TestJournal {
         archive: Arc<dyn RowArchive>,
     ) -> Self {
         let mut journal = open_journal(root, settings).expect("the journal opens");
-        let mut counters = Vec::new();
+        let mut shared = Vec::new();
         for spec in specs {
             let record = journal.declare(spec).expect("the stream is declared");
-            let counter = Arc::new(StreamCounters::new(&record.name, true, Some(record.end_offset)));
-            journal.attach_counters(record.id, Arc::clone(&counter));
-            counters.push(counter);
+            let counter = Arc::new(SharedStreamState::new(&record.name, true, Some(record.end_offset)));
+            journal.attach_state(record.id, Arc::clone(&counter));
+            shared.push(counter);
         }
-        Self::run(journal, counters, &archive)
+        Self::run(journal, shared, &archive)
     }
 
-    fn run(journal: Journal, counters: Vec<Arc<StreamCounters>>, archive: &Arc<dyn RowArchive>) -> Self {
-        let telemetry = Arc::new(BrokerTelemetry::new(1));
+    fn run(journal: Journal, shared: Vec<Arc<SharedStreamState>>, archive: &Arc<dyn RowArchive>) -> Self {
+        let process = Arc::new(ProcessState::new(1));
         let (sender, events) = unbounded();
         let path = journal.path().to_owned();
         let writer =
-            journal.start(Box::new(RecordingSink(sender)), Arc::clone(&telemetry), None).expect("the writer starts");
-        let readers = ReaderPool::start(&path, archive, 1, || (), Arc::clone(&telemetry)).expect("the readers start");
+            journal.start(Box::new(RecordingSink(sender)), Arc::clone(&process), None).expect("the writer starts");
+        let readers = ReaderPool::start(&path, archive, 1, || (), Arc::clone(&process)).expect("the readers start");
         let (jobs, reader) = (writer.sender(), readers.handle());
-        Self { writer, jobs, events, telemetry, counters, readers, reader }
+        Self { writer, jobs, events, process, shared, readers, reader }
     }
 
     /// Runs all steps of `command` on the writer.
@@ -203,7 +203,7 @@ impl TestJournal {
 
     /// Generation that the stream had when the journal started.
     pub(crate) fn generation(&self, stream: u32) -> u64 {
-        self.counters.get(stream as usize - 1).map_or(0, |counters| counters.generation)
+        self.shared.get(stream as usize - 1).map_or(0, |shared| shared.generation)
     }
 
     /// Blocks the writer until the returned sender is dropped.
@@ -215,9 +215,9 @@ impl TestJournal {
 
     pub(crate) fn send(&self, job: WriterJob) {
         if let WriterJob::Append(append) = &job {
-            self.telemetry.writer.queued_bytes.fetch_add(append.rows.body.len() as i64, Relaxed);
-            if let Some(counters) = self.counters.get(append.stream as usize - 1) {
-                counters.queued_rows.fetch_add(append.rows.ends.len() as i64, Relaxed);
+            self.process.load.queued_bytes.fetch_add(append.rows.body.len() as i64, Relaxed);
+            if let Some(shared) = self.shared.get(append.stream as usize - 1) {
+                shared.queued_rows.fetch_add(append.rows.ends.len() as i64, Relaxed);
             }
         }
         self.jobs.send(job).expect("the writer runs");

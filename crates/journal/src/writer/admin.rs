@@ -21,7 +21,7 @@ impl WriterThread {
         match job.0 {
             AdminJobKind::Command(command, reply) => {
                 let outcome = self.with_command_context(|context| context.apply(*command));
-                self.telemetry.writer.receipts.store(self.store.receipt_count(), Relaxed);
+                self.process.metrics.writer.receipts.store(self.store.receipt_count(), Relaxed);
                 reply(outcome);
             }
             AdminJobKind::Task(work) => self.with_state(|connection, path, _, link, writer| {
@@ -41,7 +41,7 @@ impl WriterThread {
         let limits = self.evictions.budget();
         let step = match self.with_command_context(|context| context.evict(stream, below, limits)) {
             Ok(step) => {
-                let counters = &self.telemetry.writer;
+                let counters = &self.process.metrics.writer;
                 counters.evicted_batches_total.fetch_add(step.batches, Relaxed);
                 counters.evicted_bytes_total.fetch_add(step.bytes, Relaxed);
                 if step.has_more {

@@ -10,7 +10,7 @@ use super::plan::{UncommittedRowBatch, WriterStreamState};
 use crate::storage::timestamps::TimestampRun;
 
 impl WriterStreamState {
-    /// Updates the stream's counters after `batch` was committed, and returns the message for its subscribers.
+    /// Updates the stream's shared state after `batch` was committed, and returns the message for its subscribers.
     pub(crate) fn announce(
         &self,
         batch: &UncommittedRowBatch,
@@ -20,13 +20,13 @@ impl WriterStreamState {
         let encode = if wants_frames { encode_block } else { measure_block };
         let (block, frame_bytes) = encode(batch.first.into_durable(proof), &batch.rows, &batch.runs);
         let (count, last_ts_us) = (batch.count(), batch.last_ts_us());
-        if let Some(counters) = &self.counters {
+        if let Some(shared) = &self.shared {
             // Stored first, so that a reader of the end offset sees a timestamp that covers all rows below it.
-            counters.last_send_us.store(last_ts_us, Relaxed);
-            counters.end_offset.store(self.end.durable(), Release);
-            counters.rows_total.fetch_add(u64::from(count), Relaxed);
-            counters.frame_bytes_total.fetch_add(frame_bytes, Relaxed);
-            counters.last_send_after_us.store(counters.started.1.elapsed().as_micros() as i64, Relaxed);
+            shared.last_send_us.store(last_ts_us, Relaxed);
+            shared.end_offset.store(self.end.durable(), Release);
+            shared.metrics.rows_total.fetch_add(u64::from(count), Relaxed);
+            shared.metrics.frame_bytes_total.fetch_add(frame_bytes, Relaxed);
+            shared.last_send_after_us.store(shared.started.1.elapsed().as_micros() as i64, Relaxed);
         }
         (self.id, Arc::new(block), count, last_ts_us)
     }

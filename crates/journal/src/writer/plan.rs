@@ -13,7 +13,7 @@ use streamcast_proto::{
     AssignedOffset, CommitProof, DedupDecision, JournalStreamMetadata, OffsetAllocator, PublisherMarkCache,
     PublisherSequenceMark, RowBatch, SequenceNumber,
 };
-use streamcast_sys::StreamCounters;
+use streamcast_sys::SharedStreamState;
 
 use super::job::{AppendOutcome, AppendRequest, SharedPublisherId};
 use super::store::{CommitFailure, insert_batch_sql};
@@ -58,7 +58,7 @@ pub(crate) struct WriterStreamState {
     pub marks: PublisherMarkCache,
     pub trailing_holes: TrailingOffsetHoleCache,
     pub claims: HashMap<SharedPublisherId, PublisherIdHolder>,
-    pub counters: Option<Arc<StreamCounters>>,
+    pub shared: Option<Arc<SharedStreamState>>,
     pub insert_sql: String,
     /// The validator that all rows must have passed.
     pub validator: StoredValidator,
@@ -73,10 +73,10 @@ impl WriterStreamState {
         record: &JournalStreamMetadata,
         last_ts_us: Option<i64>,
         group_commit: bool,
-        counters: Option<Arc<StreamCounters>>,
+        shared: Option<Arc<SharedStreamState>>,
     ) -> Self {
-        if let Some(counters) = &counters {
-            counters.end_offset.store(record.end_offset, Relaxed);
+        if let Some(shared) = &shared {
+            shared.end_offset.store(record.end_offset, Relaxed);
         }
         Self {
             id: record.id,
@@ -91,7 +91,7 @@ impl WriterStreamState {
             marks: PublisherMarkCache::default(),
             trailing_holes: TrailingOffsetHoleCache::default(),
             claims: HashMap::new(),
-            counters,
+            shared,
             insert_sql: insert_batch_sql(record.id),
             validator: StoredValidator::default(),
             admitted_version: 0,
@@ -117,19 +117,17 @@ impl WriterStreamState {
     /// restarted since. Frames can stay queued across a restart, after which the stream may have another schema or be
     /// retired.
     pub(crate) fn is_generation(&self, generation: u64) -> bool {
-        self.counters.as_ref().is_none_or(|counters| counters.generation == generation)
+        self.shared.as_ref().is_none_or(|shared| shared.generation == generation)
     }
 
     /// Whether the stream is stopping or fenced, so that an insert or erasure would not reach its Iceberg table.
     pub(crate) fn is_stopping(&self) -> bool {
-        self.is_closed
-            || self.is_fenced()
-            || self.counters.as_ref().is_some_and(|counters| counters.is_stopping.load(SeqCst))
+        self.is_closed || self.is_fenced() || self.shared.as_ref().is_some_and(|shared| shared.status.get().is_stopping)
     }
 
     /// Whether another data root may own the stream, so that no offset may be assigned here.
     fn is_fenced(&self) -> bool {
-        self.counters.as_ref().is_some_and(|counters| counters.is_fenced.load(SeqCst))
+        self.shared.as_ref().is_some_and(|shared| shared.status.get().is_fenced)
     }
 }
 
@@ -427,7 +425,7 @@ impl TransactionPlan {
         if state.is_fenced() {
             return Err(format!("this broker does not own stream {:?}", state.name));
         }
-        if state.counters.as_ref().is_some_and(|counters| counters.is_refused_for_space.load(Relaxed)) {
+        if state.shared.as_ref().is_some_and(|shared| shared.status.get().is_refused_for_space) {
             return Err(format!(
                 "the broker's disk is low on space, so stream {:?} accepts no rows for now",
                 state.name

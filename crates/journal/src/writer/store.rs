@@ -273,7 +273,7 @@ impl JournalWriteConnection {
         }
         for (stream, history) in plan.streams_with_marks() {
             let state = &streams[*stream];
-            let published_end = state.counters.as_ref().and_then(|counters| counters.lake.published_end());
+            let published_end = state.shared.as_ref().and_then(|shared| shared.lake.published_end());
             let entry = history.to_entry(state.id, published_end.unwrap_or(0))?;
             entry.write(&self.connection)?;
             body.iter_mut().for_each(|body| body.mark_history(&entry));

@@ -12,7 +12,7 @@ use streamcast_journal::{
     JournalWriter, LogPosition, LogRecord, WriterAdminHandle, WriterJob, open_journal,
 };
 use streamcast_proto::{DurableStreamSpec, PublisherProcessIdentity, RowBatch, SequenceNumber, frame_payload};
-use streamcast_sys::{BrokerTelemetry, StreamCounters};
+use streamcast_sys::{ProcessState, SharedStreamState};
 
 /// Generous timeout that only a failing test reaches.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -203,7 +203,7 @@ impl Node {
     pub(crate) fn start(journal: Journal) -> Self {
         let ((sender, answers), frames, jobs) = (mpsc::channel(), Arc::default(), Arc::new(OnceLock::new()));
         let listener = Listener { answers: sender, frames: Arc::clone(&frames), jobs: Arc::clone(&jobs) };
-        let writer = journal.start(Box::new(listener), Arc::new(BrokerTelemetry::new(1)), None).unwrap();
+        let writer = journal.start(Box::new(listener), Arc::new(ProcessState::new(1)), None).unwrap();
         jobs.set(writer.sender()).unwrap();
         Self { handle: writer.handle(), writer, answers, frames, generations: BTreeMap::new(), rows: 0 }
     }
@@ -234,9 +234,9 @@ impl Node {
     }
 
     pub(crate) fn attach(&mut self, stream: u32) {
-        let counters = Arc::new(StreamCounters::new("stream", true, Some(1)));
-        self.generations.insert(stream, counters.generation);
-        self.on_writer(move |writer| writer.attach(stream, true, |_| counters)).unwrap();
+        let shared = Arc::new(SharedStreamState::new("stream", true, Some(1)));
+        self.generations.insert(stream, shared.generation);
+        self.on_writer(move |writer| writer.attach(stream, true, |_| shared)).unwrap();
     }
 
     /// Builds an append of `count` rows that differ from all earlier ones.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, FutureExt as _};
 use streamcast_proto::{JournalStreamMetadata, Schema};
-use streamcast_sys::{StreamCounters, spawn_blocking};
+use streamcast_sys::{SharedStreamState, spawn_blocking};
 use streamcast_table::LiveLogMetadata;
 
 use super::context::StreamFlusher;
@@ -51,6 +51,6 @@ pub fn register_unserved_stream(
         replay_published,
         // Disable background tasks: this stream is flushed only on request.
         settings: MaintenanceSettings { maintain: false, purge: false, ..settings.clone() },
-        counters: Arc::new(StreamCounters::new(&record.name, true, Some(record.end_offset))),
+        shared: Arc::new(SharedStreamState::new(&record.name, true, Some(record.end_offset))),
     })?)
 }

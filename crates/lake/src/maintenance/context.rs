@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use streamcast_journal::{JobSender, JournalRowReader, WriterJob};
 use streamcast_store::ObjectStoreClient;
-use streamcast_sys::{BrokerTelemetry, spawn_blocking};
+use streamcast_sys::{ProcessState, spawn_blocking};
 use streamcast_table::OwnerFencingToken;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -53,7 +53,7 @@ pub(crate) struct SharedMaintenanceResources {
     pub streams: RwLock<HashMap<u32, Arc<StreamMaintenanceState>>>,
     /// Channel to the journal writer. Unset in offline commands.
     pub jobs: OnceLock<JobSender>,
-    pub telemetry: OnceLock<Arc<BrokerTelemetry>>,
+    pub process: OnceLock<Arc<ProcessState>>,
     pub domains: FailureDomains,
     pub pending_passes: PendingPasses,
     /// Allows one purge of a bucket-only file at a time. Separate from the compaction permit, because remote reads can
@@ -90,7 +90,7 @@ impl SharedMaintenanceResources {
             store: ObjectStoreClient::new(settings.store.clone()),
             streams: RwLock::default(),
             jobs: OnceLock::new(),
-            telemetry: OnceLock::new(),
+            process: OnceLock::new(),
             domains: FailureDomains::new(root, runtime.clone(), settings),
             pending_passes: PendingPasses::default(),
             bucket_purge_permits: Semaphore::new(1),
@@ -205,10 +205,10 @@ impl SharedMaintenanceResources {
     /// Drops idle replay cursors and updates the metrics for the cursor cache and the journal's file size.
     pub(crate) fn housekeeping(&self) {
         self.cursors.close_idle();
-        let Some(telemetry) = self.telemetry.get() else { return };
-        telemetry.writer.replay_file_bytes.store(self.cursors.cached_bytes() as u64, Relaxed);
+        let Some(process) = self.process.get() else { return };
+        process.metrics.writer.replay_file_bytes.store(self.cursors.cached_bytes() as u64, Relaxed);
         if let Ok(metadata) = std::fs::metadata(&self.journal) {
-            telemetry.writer.journal_bytes.store(metadata.len(), Relaxed);
+            process.metrics.writer.journal_bytes.store(metadata.len(), Relaxed);
         }
     }
 
@@ -217,7 +217,7 @@ impl SharedMaintenanceResources {
     pub(crate) fn evict_journal(&self, stream: &StreamMaintenanceState, view: &LogFileListView) {
         let below = self.evictable_end(view);
         if let Some(jobs) = self.jobs.get()
-            && stream.counters.lake.evicted_end().is_none_or(|end| end < below)
+            && stream.shared.lake.evicted_end().is_none_or(|end| end < below)
         {
             // Ignore a send error: if the journal writer has stopped, the sealed rows are deleted from the journal
             // after the next startup.

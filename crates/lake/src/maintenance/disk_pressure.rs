@@ -17,8 +17,8 @@ const HEADROOM_PER_COMPACTION: u64 = 8;
 impl SharedMaintenanceResources {
     /// Free space that the stream's new files may use; `u64::MAX` unless they are written to a disk that is low.
     pub(crate) fn headroom_bytes(&self, stream: &StreamMaintenanceState) -> u64 {
-        let telemetry = self.telemetry.get().filter(|_| stream.seals_in_data_root);
-        telemetry.map_or(u64::MAX, |telemetry| telemetry.disk.headroom_bytes.load(Relaxed))
+        let process = self.process.get().filter(|_| stream.seals_in_data_root);
+        process.map_or(u64::MAX, |process| process.disk.headroom_bytes.load(Relaxed))
     }
 
     /// Whether the disk has room to compact files of `input_bytes`.
@@ -31,7 +31,7 @@ impl SharedMaintenanceResources {
         let has_limit = stream.retention_us.load(Relaxed) > 0 || stream.retention_bytes.load(Relaxed) < u64::MAX;
         has_limit
             && stream.seals_in_data_root
-            && self.telemetry.get().is_some_and(|telemetry| telemetry.disk.is_refusing.load(Relaxed))
+            && self.process.get().is_some_and(|process| process.disk.is_refusing.load(Relaxed))
     }
 
     /// Delay between expiring rows and removing their files from the table. It is always short under a size limit,

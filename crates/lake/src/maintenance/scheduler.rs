@@ -1,7 +1,7 @@
 //! Decides when the background tasks of each stream run, so that the cost of maintenance follows the volume of rows and
 //! not the number of streams.
 //!
-//! One task scans the streams' counters and wakes the seals that are due. Seals of partly filled files have a budget
+//! One task scans the streams' shared state and wakes the seals that are due. Seals of partly filled files have a budget
 //! per flush interval. All other tasks run at their intervals after a seal or a request, and rarely otherwise.
 
 use std::collections::HashMap;
@@ -28,7 +28,7 @@ pub(crate) fn idle_interval(every: Duration, streams: usize) -> Duration {
 
 /// Scans the streams until the task is dropped.
 pub(crate) async fn run(context: Arc<SharedMaintenanceResources>) {
-    let _panic_guard = context.telemetry.get().map(|telemetry| telemetry.panic_monitor.guard("the seal scheduler"));
+    let _panic_guard = context.process.get().map(|process| process.panic_monitor.guard("the seal scheduler"));
     let mut scheduler = SealScheduler::default();
     loop {
         let interval = scheduler.scan(&context, SystemTime::now());
@@ -56,7 +56,7 @@ struct FlushGroup {
 }
 
 impl SealScheduler {
-    /// Checks all streams, using only their counters. Returns the time until the next scan.
+    /// Checks all streams, using only their shared state. Returns the time until the next scan.
     pub(crate) fn scan(&mut self, context: &SharedMaintenanceResources, now: SystemTime) -> Duration {
         let slot = |every: Duration| now.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() / every.as_nanos();
         self.scans += 1;
@@ -66,7 +66,7 @@ impl SealScheduler {
         }
         let mut interval = MAX_SCAN_INTERVAL;
         for stream in context.streams.read().unwrap_or_else(PoisonError::into_inner).values() {
-            let (settings, counters) = (&stream.settings, &stream.counters);
+            let (settings, shared) = (&stream.settings, &stream.shared);
             interval = interval.min(settings.seal_every);
             if context.needs_space_of(stream) {
                 stream.record_activity();
@@ -75,8 +75,8 @@ impl SealScheduler {
                 continue;
             }
             // Start the lag metric here, because the tasks that maintain it run rarely until the rows are sealed.
-            if counters.lake.unpublished_since_us.load(Relaxed) == 0 {
-                counters.lake.unpublished_since_us.store(counters.last_send_us.load(Relaxed), Relaxed);
+            if shared.lake.unpublished_since_us.load(Relaxed) == 0 {
+                shared.lake.unpublished_since_us.store(shared.last_send_us.load(Relaxed), Relaxed);
             }
             if !settings.maintain {
                 continue;
@@ -95,7 +95,7 @@ impl SealScheduler {
             let mut waiting = group.waiting.take().unwrap_or_default();
             // Take turns instead of choosing the oldest rows: streams whose seals fail would use up every budget.
             waiting.sort_by_cached_key(|stream| {
-                (stream.last_flush_scan.load(Relaxed), stream.counters.lake.unpublished_since_us.load(Relaxed))
+                (stream.last_flush_scan.load(Relaxed), stream.shared.lake.unpublished_since_us.load(Relaxed))
             });
             for stream in waiting.iter().take(group.max_streams) {
                 stream.last_flush_scan.store(self.scans, Relaxed);

@@ -95,7 +95,7 @@ impl TableMaintenanceService {
         let state = Arc::new(StreamMaintenanceState::new(&self.context, stream)?);
         let view = state.view(&self.context.catalog)?;
         startup_check::check_catalog(&self.context, &state, stream.record)?;
-        state.counters.lake.update(&sealing::view_metrics(&view));
+        state.shared.lake.update(&sealing::view_metrics(&view));
         state.measure_files(&self.context.catalog);
         sealing::measure_unsealed(&self.context, &state)?;
         self.block_on(async {

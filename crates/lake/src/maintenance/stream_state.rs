@@ -12,7 +12,7 @@ use streamcast_columnar::TableLayout;
 use streamcast_journal::RetentionFloor;
 use streamcast_proto::{JournalStreamMetadata, Schema, is_s3_uri, split_s3_uri};
 use streamcast_store::join_uri;
-use streamcast_sys::{StreamCounters, is_missing_or_empty};
+use streamcast_sys::{SharedStreamState, is_missing_or_empty};
 use streamcast_table::{
     IcebergTable, OwnerFencingToken, ParquetWriteOptions, StoredLayout as _, TableSpec, UNKNOWN_TIMESTAMPS,
 };
@@ -49,8 +49,8 @@ pub struct StreamMaintenanceParams<'a> {
     pub replay_published: bool,
     /// Maintenance settings of the stream.
     pub settings: MaintenanceSettings,
-    /// The stream's metrics and end offset, shared with the journal writer.
-    pub counters: Arc<StreamCounters>,
+    /// The stream's status, end offset and metrics, shared with the journal writer.
+    pub shared: Arc<SharedStreamState>,
 }
 
 /// Maintenance state of one log of a registered stream: settings, locks, cached table and progress.
@@ -81,7 +81,7 @@ pub(crate) struct StreamMaintenanceState {
     /// End of the last finished log without timestamps. Replays cannot read it, or any log before it.
     pub untimed_end: Option<i64>,
     pub history: ReplayHistory,
-    pub counters: Arc<StreamCounters>,
+    pub shared: Arc<SharedStreamState>,
     /// Value of the stream's `frame_bytes_total` counter up to which rows are sealed; the difference is the unsealed
     /// bytes. Starts negative if the journal has unsealed rows at registration.
     pub sealed_frame_bytes: AtomicI64,
@@ -212,7 +212,7 @@ impl StreamMaintenanceState {
             is_retired,
             untimed_end,
             history: ReplayHistory::default(),
-            counters: Arc::clone(&stream.counters),
+            shared: Arc::clone(&stream.shared),
             sealed_frame_bytes: AtomicI64::new(0),
             seal_lock: context.seal_lock(view.id),
             awaited_flush_lock: Arc::default(),
@@ -286,7 +286,7 @@ impl StreamMaintenanceState {
     /// Returns the stream's next offset. Until the staleness check passes, rows accepted since registration are
     /// excluded, so a stale data root cannot catch up by reusing offsets.
     pub(crate) fn trusted_end(&self) -> i64 {
-        self.counters.end_offset.load(Relaxed).min(self.unverified_end.load(Relaxed))
+        self.shared.end_offset.load(Relaxed).min(self.unverified_end.load(Relaxed))
     }
 
     /// Makes each periodic task run its next pass at its configured interval, however many streams there are.
@@ -318,10 +318,10 @@ impl StreamMaintenanceState {
         self.settings.maintain || self.settings.purge
     }
 
-    /// Whether the journal may have unsealed rows. Uses counters, because querying the journal gets slower with the
+    /// Whether the journal may have unsealed rows. Uses the shared state, because querying the journal gets slower with the
     /// number of streams.
     pub(crate) fn has_unsealed(&self) -> bool {
-        self.counters.lake.sealed_end() != Some(self.counters.end_offset.load(Acquire))
+        self.shared.lake.sealed_end() != Some(self.shared.end_offset.load(Acquire))
     }
 
     /// Locks the set of finished logs that need no more garbage collection. Code that modifies a table must remove its
@@ -376,7 +376,7 @@ impl StreamMaintenanceState {
 
     /// Updates the gauges that cover the Parquet files of all logs, which retention and purges also change.
     pub(crate) fn measure_files(&self, catalog: &ParquetFileCatalog) {
-        let metrics = &self.counters.lake;
+        let metrics = &self.shared.lake;
         let mut finished_files = 0;
         let mut finished_bytes = 0;
         for log in catalog.logs_of(&self.name, &self.stream_id) {

@@ -217,13 +217,13 @@ fn is_retention_due(stream: &StreamMaintenanceState, last: &mut Option<Instant>,
     let requested = stream.retention_due.swap(false, Relaxed);
     // When a failed pass is retried, apply retention again unless retention itself is failing; in that case it is
     // retried at its own interval.
-    let was_skipped = is_retry && !stream.counters.lake.is_failing(cleanup::RETENTION_TASK);
+    let was_skipped = is_retry && !stream.shared.lake.is_failing(cleanup::RETENTION_TASK);
     is_due(last, retention_interval(stream)) || requested || was_skipped
 }
 
 fn retention_interval(stream: &StreamMaintenanceState) -> Duration {
     match u64::try_from(stream.retention_us.load(Relaxed)) {
-        _ if stream.counters.lake.is_failing(cleanup::RETENTION_TASK) => *RETENTION_INTERVAL_RANGE.start(),
+        _ if stream.shared.lake.is_failing(cleanup::RETENTION_TASK) => *RETENTION_INTERVAL_RANGE.start(),
         Ok(period_us) if period_us > 0 => Duration::from_micros(period_us / 12)
             .clamp(*RETENTION_INTERVAL_RANGE.start(), *RETENTION_INTERVAL_RANGE.end()),
         _ => *RETENTION_INTERVAL_RANGE.end(),
@@ -278,7 +278,7 @@ where
     runtime.spawn(async move {
         // Panics of a pass are caught. A panic in this scheduling loop would silently end the task, so report it to the
         // panic monitor.
-        let _panic_guard = context.telemetry.get().map(|telemetry| telemetry.panic_monitor.guard("a maintenance task"));
+        let _panic_guard = context.process.get().map(|process| process.panic_monitor.guard("a maintenance task"));
         let mut backoff = FailureBackoff::default();
         let mut began: Option<Instant> = None;
         let mut wait = every;
@@ -369,9 +369,9 @@ impl FailureBackoff {
         task_name: &'static str,
         error: &MaintenanceError,
     ) -> Duration {
-        stream.counters.lake.record_failure(task_name, error.with_help().to_string());
+        stream.shared.lake.record_failure(task_name, error.with_help().to_string());
         // Do not log maintenance errors while the stream is being deleted, because they are expected then.
-        if !stream.counters.is_stopping.load(Relaxed) && self.log_limiter.is_due(Instant::now()) {
+        if !stream.shared.status.get().is_stopping && self.log_limiter.is_due(Instant::now()) {
             tracing::warn!(
                 stream = stream.name,
                 error = %error.coded(),
@@ -387,7 +387,7 @@ impl FailureBackoff {
     fn succeeded(&mut self, stream: &StreamMaintenanceState, task_name: &'static str) {
         if self.failures > 0 {
             tracing::info!(stream = stream.name, times = self.failures, "{task_name} recovered");
-            stream.counters.lake.record_success(task_name);
+            stream.shared.lake.record_success(task_name);
             *self = Self::default();
         }
     }

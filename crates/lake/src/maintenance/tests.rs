@@ -14,7 +14,7 @@ use streamcast_proto::{
     CompiledFilter, DurableStreamSpec, JournalStreamMetadata, ReplayDecision, ReplayRefusal, ReplayStartPosition,
     ReplayStartRequest, RowBatch, Schema,
 };
-use streamcast_sys::{BrokerTelemetry, StreamCounters};
+use streamcast_sys::{ProcessState, SharedStreamState};
 use streamcast_table::{IcebergTable, TableError};
 
 use super::*;
@@ -79,8 +79,7 @@ fn journal(root: &Path, sort_by: &[&str]) -> (Journal, JournalStreamMetadata) {
 fn append(root: &Path, sort_by: &[&str], range: std::ops::Range<i64>) {
     let (journal, record) = journal(root, sort_by);
     let (sender, done) = unbounded();
-    let writer =
-        journal.start(Box::new(CountingSink(sender)), Arc::new(BrokerTelemetry::new(1)), None).expect("starts");
+    let writer = journal.start(Box::new(CountingSink(sender)), Arc::new(ProcessState::new(1)), None).expect("starts");
     let ids: Vec<i64> = range.collect();
     let frames = ids.chunks(50).len();
     for (frame, ids) in ids.chunks(50).enumerate() {
@@ -161,7 +160,7 @@ fn register(
         start_offset: live.start_offset,
         replay_published,
         settings,
-        counters: Arc::new(StreamCounters::new("t", true, Some(record.end_offset))),
+        shared: Arc::new(SharedStreamState::new("t", true, Some(record.end_offset))),
     })
 }
 
@@ -180,7 +179,7 @@ impl LakeFixture {
     }
 
     fn readers(&self) -> ReaderPool {
-        ReaderPool::start(self.journal.path(), &self.lake.archive(), 1, || (), Arc::new(BrokerTelemetry::new(1)))
+        ReaderPool::start(self.journal.path(), &self.lake.archive(), 1, || (), Arc::new(ProcessState::new(1)))
             .expect("starts")
     }
 

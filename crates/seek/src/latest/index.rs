@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use streamcast_journal::ReplayFilter;
 use streamcast_proto::{ConflationKey, Schema};
-use streamcast_sys::{MemoryConsumer, StreamCounters, spawn_blocking};
+use streamcast_sys::{MemoryConsumer, SharedStreamState, spawn_blocking};
 use tokio::sync::Mutex;
 
 use super::checkpoint::{IndexCheckpoint, header};
@@ -35,8 +35,8 @@ pub struct KeyIndexSpec {
     pub stream: u32,
     /// UUID of the stream.
     pub stream_id: String,
-    /// The stream's counters, which provide its end offset and receive the index's metrics.
-    pub counters: Arc<StreamCounters>,
+    /// The stream's shared state, which provides its end offset and receives the index's metrics.
+    pub shared: Arc<SharedStreamState>,
     /// The stream's current schema, if it has one.
     pub schema: Option<Schema>,
     /// Names of the key columns.
@@ -136,7 +136,7 @@ impl KeyIndex {
     /// Starts a task that advances the index and writes a checkpoint, if either is due and no refresh is running.
     pub(crate) fn refresh_in_background(self: Arc<Self>, seek: &SeekHandle) {
         let Ok(mut state) = Arc::clone(&self.state).try_lock_owned() else { return };
-        let log = seek.log(self.spec.stream, &self.spec.counters);
+        let log = seek.log(self.spec.stream, &self.spec.shared);
         let is_checkpoint_due =
             state.saved.is_none_or(|(at, end)| end != log.end() && at.elapsed() >= CHECKPOINT_INTERVAL);
         let is_behind = state.table.as_ref().is_none_or(|table| table.end < log.end());
@@ -155,7 +155,7 @@ impl KeyIndex {
             drop(state);
             let (path, header) = self.checkpoint_file();
             if let Ok(Err(error)) = spawn_blocking(move || checkpoint.write(&path, &header)).await {
-                tracing::warn!(stream = log.counters.name, %error, "cannot write the checkpoint of the key index");
+                tracing::warn!(stream = log.shared.name, %error, "cannot write the checkpoint of the key index");
             }
         });
     }
@@ -184,14 +184,14 @@ impl KeyIndex {
             Ok(()) => (state.refreshed_at, state.failed_at, state.overflow) = (Some(started), None, None),
             Err(SeekError::Stopping) => {}
             Err(error) => {
-                tracing::warn!(stream = log.counters.name, %error, "cannot update the key index");
+                tracing::warn!(stream = log.shared.name, %error, "cannot update the key index");
                 state.failed_at = Some(Instant::now());
                 if matches!(error, SeekError::TooLarge { .. } | SeekError::Busy) {
                     (state.table, state.overflow) = (None, Some((error.clone(), offsets)));
                 }
             }
         }
-        let metrics = &log.counters.key_index;
+        let metrics = &log.shared.metrics.key_index;
         metrics.keys.store(state.table.as_ref().map_or(0, |table| table.rows().len() as u64), Relaxed);
         metrics.bytes.store(state.table.as_ref().map_or(0, |table| table.bytes), Relaxed);
         metrics.over_limit.store(state.overflow.is_some().into(), Relaxed);

@@ -102,7 +102,7 @@ impl StreamFanoutHub {
     ) -> LaggingSubscriberLists {
         let mut outcome = LaggingSubscriberLists::default();
         if let Some(feed) = self.feed {
-            self.stream.counters.peak_lag_frames.fetch_max(engine.lag_frames(feed) as i64, Relaxed);
+            self.stream.shared.metrics.peak_lag_frames.fetch_max(engine.lag_frames(feed) as i64, Relaxed);
             outcome.lagging = engine.append(feed, &block.frames, &block.ends);
         }
         if !self.by_key.is_empty() {
@@ -284,6 +284,6 @@ impl StreamFanoutHub {
             filtered.bytes.shrink_to(scratch_bytes.max(1024));
             filtered.ends.shrink_to(scratch_bytes.max(1024) / 16);
         }
-        self.stream.counters.peak_lag_frames.fetch_max(lag_frames as i64, Relaxed);
+        self.stream.shared.metrics.peak_lag_frames.fetch_max(lag_frames as i64, Relaxed);
     }
 }

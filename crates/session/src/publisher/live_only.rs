@@ -15,7 +15,7 @@ impl PubSubSessionHandler {
     pub(crate) fn add_tap(&mut self, stream: u32, tap: Box<dyn LiveRowTap>) {
         let hub = &mut self.hubs[stream as usize];
         hub.taps.retain(|tap| !tap.is_closed());
-        if !hub.stream.counters.is_stopping.load(SeqCst) {
+        if !hub.stream.shared.status.get().is_stopping {
             hub.taps.push(tap);
         }
     }
@@ -25,14 +25,14 @@ impl PubSubSessionHandler {
     pub(crate) fn sequence_live_rows(&mut self, engine: &mut PubSubShardEngine, live: NonDurableRowBatch) {
         let hub = &self.hubs[live.stream as usize];
         let count = live.rows.count() as u32;
-        let counters = &hub.stream.counters;
+        let shared = &hub.stream.shared;
         // Keep timestamps monotonic: rows from another shard may have been stamped slightly earlier.
-        let ts_us = live.ts_us.max(counters.last_send_us.load(Relaxed));
+        let ts_us = live.ts_us.max(shared.last_send_us.load(Relaxed));
         let block = build_block(None, &[(count, ts_us)], live.rows.iter(), live.rows.body.len());
-        counters.rows_total.fetch_add(u64::from(count), Relaxed);
-        counters.frame_bytes_total.fetch_add(block.frames.len() as u64, Relaxed);
-        counters.last_send_us.store(ts_us, Relaxed);
-        counters.last_send_after_us.store(counters.started.1.elapsed().as_micros() as i64, Relaxed);
+        shared.metrics.rows_total.fetch_add(u64::from(count), Relaxed);
+        shared.metrics.frame_bytes_total.fetch_add(block.frames.len() as u64, Relaxed);
+        shared.last_send_us.store(ts_us, Relaxed);
+        shared.last_send_after_us.store(shared.started.1.elapsed().as_micros() as i64, Relaxed);
         let block = Arc::new(block);
         if hub.interest == ShardSubscriptionStatus::On {
             self.append(engine, live.stream, &block);

@@ -12,9 +12,9 @@ impl PubSubSessionHandler {
     pub(crate) fn release_unsent_job(&self, job: WriterJob) {
         let WriterJob::Append(append) = job else { return };
         if let Some(stream) = self.streams.find_by_journal_id(append.stream) {
-            stream.counters.queued_rows.fetch_sub(append.rows.count() as i64, Relaxed);
+            stream.shared.queued_rows.fetch_sub(append.rows.count() as i64, Relaxed);
         }
-        self.context.telemetry.writer.queued_bytes.fetch_sub(append.rows.body.len() as i64, Relaxed);
+        self.context.process.load.queued_bytes.fetch_sub(append.rows.body.len() as i64, Relaxed);
     }
 
     /// Updates the gauge of bytes waiting for queue capacity.

@@ -114,7 +114,7 @@ impl PubSubSessionHandler {
             frontier,
             max_replay: stream.settings.max_replay.filter(|_| self.handover.position(id).is_none()),
         };
-        let log = self.context.seek.log(journal_id, &stream.counters);
+        let log = self.context.seek.log(journal_id, &stream.shared);
         range.task = Some(self.context.seek.spawn(async move {
             let resolved = match log.resolve(request).await {
                 Ok(resolved) => resolved,
@@ -137,7 +137,7 @@ impl PubSubSessionHandler {
                 (range.start, range.until_us) = (Some(start), until_us);
                 range.end = match (end, until_us) {
                     (Some(end), _) => RangeEnd::At(end),
-                    (None, Some(until_us)) if session.stream.counters.last_send_us.load(Relaxed) >= until_us => {
+                    (None, Some(until_us)) if session.stream.shared.last_send_us.load(Relaxed) >= until_us => {
                         RangeEnd::AtLeast(frontier)
                     }
                     (None, _) => RangeEnd::Open,
@@ -190,7 +190,7 @@ impl PubSubSessionHandler {
         let hub = &mut self.hubs[stream as usize];
         let Some(next_until_us) = hub.next_until_us else { return };
         // The writer stores the timestamp before it dispatches the rows, so none that this shard has seen is later.
-        let last_us = hub.stream.counters.last_send_us.load(Relaxed);
+        let last_us = hub.stream.shared.last_send_us.load(Relaxed);
         let Some(frontier) = hub.frontier.filter(|_| last_us >= next_until_us) else { return };
         let pending = hub.subscribers.iter().filter_map(|&id| match engine.session(id) {
             Some(ConnectionSession::Subscriber(session)) => {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use streamcast_session::{ConnectionRole, ConnectionSummary};
-use streamcast_sys::StreamCounters;
+use streamcast_sys::SharedStreamState;
 
 /// Prefix of a follower's connection id. WebSocket ids start with a shard index instead.
 const ID_PREFIX: &str = "http-";
@@ -33,7 +33,7 @@ pub trait FollowerConnection: Send + Sync {
 struct Follower {
     connection: Arc<dyn FollowerConnection>,
     principal: Option<String>,
-    stream: Arc<StreamCounters>,
+    stream: Arc<SharedStreamState>,
     filter: Option<String>,
     /// Offset from which rows remain to be read.
     next: AtomicI64,
@@ -52,7 +52,7 @@ impl FollowerRegistry {
         self: &Arc<Self>,
         connection: Arc<dyn FollowerConnection>,
         principal: Option<String>,
-        stream: Arc<StreamCounters>,
+        stream: Arc<SharedStreamState>,
         filter: Option<&str>,
         next: i64,
     ) -> FollowerRegistration {

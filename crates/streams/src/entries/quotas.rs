@@ -89,11 +89,11 @@ impl HttpBatchApiBackend {
             Some(account) => Some([account.acquire(Quota::WaitingReaders)?, account.acquire(Quota::Connections)?]),
             None => None,
         };
-        if !self.telemetry.memory.admits(MemoryConsumer::WaitingReaders, WAITING_READER_BYTES, held_bytes) {
-            self.telemetry.memory.count_refusals(MemoryConsumer::WaitingReaders, 1);
+        if !self.process.memory.admits(MemoryConsumer::WaitingReaders, WAITING_READER_BYTES, held_bytes) {
+            self.process.memory.count_refusals(MemoryConsumer::WaitingReaders, 1);
             return Err(BatchApiError::busy("the memory budget for waiting readers is exhausted; retry later"));
         }
-        let memory = self.telemetry.memory.reservation(MemoryConsumer::WaitingReaders);
+        let memory = self.process.memory.reservation(MemoryConsumer::WaitingReaders);
         memory.grow(WAITING_READER_BYTES);
         Ok(WaitingReaderPermit { _quotas: quotas, _memory: memory })
     }
@@ -108,7 +108,7 @@ impl HttpBatchApiBackend {
         owner: Option<(&str, QuotaAccount)>,
         (name, schema_bytes): (&str, usize),
     ) -> Result<Option<QuotaPermit>, BatchApiError> {
-        let (memory, bytes) = (&self.telemetry.memory, schema_bytes * SCHEMA_MEMORY_FACTOR);
+        let (memory, bytes) = (&self.process.memory, schema_bytes * SCHEMA_MEMORY_FACTOR);
         let out_of_memory = || {
             memory.count_refusals(MemoryConsumer::Schemas, 1);
             BatchApiError::busy("the memory budget for schemas is exhausted; delete streams or retry later")

@@ -15,7 +15,7 @@ use streamcast_journal::{
 use streamcast_proto::{DiagnosticDisplayExt as _, json};
 use streamcast_seek::SeekHandle;
 use streamcast_session::ServedStream;
-use streamcast_sys::BrokerTelemetry;
+use streamcast_sys::ProcessState;
 use streamcast_table::ParquetCodecError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
@@ -108,7 +108,7 @@ impl BatchApiStreamHandle {
     /// Offset that the stream's next row will get.
     #[must_use]
     pub fn end(&self) -> i64 {
-        self.served.counters.end_offset.load(Acquire)
+        self.served.shared.end_offset.load(Acquire)
     }
 
     /// Installs a validator for subsequent inserts, unless a newer version is already installed.
@@ -167,7 +167,7 @@ pub struct HttpBatchApiBackend {
     pub(super) waiters: CommitWaiters,
     /// The clients that follow a stream as server-sent events.
     pub followers: Arc<FollowerRegistry>,
-    pub(super) telemetry: Arc<BrokerTelemetry>,
+    pub(super) process: Arc<ProcessState>,
     streams: RwLock<HashMap<u32, Arc<BatchApiStreamHandle>>>,
     pub(super) recorded: Mutex<StreamAdminMetadataSnapshot>,
     pub(super) purges: ErasedRowPurgeTasks,
@@ -235,7 +235,7 @@ impl HttpBatchApiBackend {
         recorded: StreamAdminMetadataSnapshot,
         budget_bytes: usize,
     ) -> Self {
-        let telemetry = Arc::clone(&manager.telemetry);
+        let process = Arc::clone(&manager.process);
         Self {
             jobs: manager.jobs().clone(),
             readers: manager.readers.clone(),
@@ -243,8 +243,8 @@ impl HttpBatchApiBackend {
             manager,
             seek,
             followers: Arc::default(),
-            validator_memory: Arc::new(ValidatorMemory::new(Arc::clone(&telemetry.memory))),
-            telemetry,
+            validator_memory: Arc::new(ValidatorMemory::new(Arc::clone(&process.memory))),
+            process,
             streams: RwLock::default(),
             recorded: Mutex::new(recorded),
             purges: ErasedRowPurgeTasks::default(),

@@ -17,7 +17,7 @@ use streamcast_proto::{
     is_internal_stream, json, resolve_stream_key,
 };
 use streamcast_session::{BrokerPublishLimits, ServedStream, ServedStreamsSnapshot, StreamSettings};
-use streamcast_sys::{BrokerTelemetry, StreamCounters};
+use streamcast_sys::{ProcessState, SharedStreamState};
 
 use super::lake_setup::{StreamMaintenanceRegistrar, StreamMetadataSummary, has_metadata};
 use super::startup::{StartupFailures, map_in_parallel};
@@ -46,10 +46,10 @@ pub fn build_initial_streams(
     failures: &mut StartupFailures,
     journal: &mut Journal,
     lake: &TableMaintenanceService,
-    telemetry: &Arc<BrokerTelemetry>,
+    process: &Arc<ProcessState>,
     shards: usize,
 ) -> Result<StartupStreams, ServiceError> {
-    let limits = publish_limits(config, telemetry);
+    let limits = publish_limits(config, process);
     let mut streams = Vec::new();
     let mut validated = validate_streams(config, failures, journal, lake.store(), StartupMigrationPhase::Done)?;
     for recorded in undeclared(config, managed, journal)? {
@@ -85,9 +85,9 @@ pub fn build_initial_streams(
     ready.sort_by_key(|(position, ..)| *position);
     for (_, declared, parts) in ready {
         if let Some(record) = &parts.record {
-            journal.attach_counters(record.id, Arc::clone(&parts.counters));
+            journal.attach_state(record.id, Arc::clone(&parts.shared));
         }
-        telemetry.add_stream(Arc::clone(&parts.counters));
+        process.add_stream(Arc::clone(&parts.shared));
         let settings = stream_settings(config, declared);
         streams.push(Arc::new(served_stream(declared, settings, streams.len() as u32, shards, parts)));
     }
@@ -97,14 +97,14 @@ pub fn build_initial_streams(
 }
 
 /// Builds the table with which a follower starts: only the web console's stream.
-pub fn follower_streams(config: &BrokerConfig, telemetry: &Arc<BrokerTelemetry>) -> StartupStreams {
-    let table = ServedStreamsSnapshot::new(publish_limits(config, telemetry));
+pub fn follower_streams(config: &BrokerConfig, process: &Arc<ProcessState>) -> StartupStreams {
+    let table = ServedStreamsSnapshot::new(publish_limits(config, process));
     StartupStreams { table: table.with([Arc::new(console_stream(0, config))]), console_index: 0 }
 }
 
-fn publish_limits(config: &BrokerConfig, telemetry: &Arc<BrokerTelemetry>) -> BrokerPublishLimits {
-    let counters = Arc::clone(telemetry);
-    let queued_bytes = move || counters.writer.queued_bytes.load(Relaxed);
+fn publish_limits(config: &BrokerConfig, process: &Arc<ProcessState>) -> BrokerPublishLimits {
+    let process = Arc::clone(process);
+    let queued_bytes = move || process.load.queued_bytes.load(Relaxed);
     let mut limits = BrokerPublishLimits::new(
         config.transport_max_bytes,
         config.memory.max_inbound_bytes(),
@@ -129,10 +129,10 @@ fn open(
             "stream is live-only, so its rows are not stored; give it a schema or `durable = true` to keep them"
         );
     }
-    let (counters, setup) = (new_counters(declared, record), StreamMaintenanceRegistrar { config, declared, root });
-    let metadata = record.zip(schema.as_ref()).map(|(record, schema)| setup.attach(lake, record, schema, &counters));
+    let (shared, setup) = (new_state(declared, record), StreamMaintenanceRegistrar { config, declared, root });
+    let metadata = record.zip(schema.as_ref()).map(|(record, schema)| setup.attach(lake, record, schema, &shared));
     let metadata = metadata.transpose()?;
-    Ok(ServedStreamConstructorArgs { schema: schema.clone(), record: record.cloned(), metadata, counters })
+    Ok(ServedStreamConstructorArgs { schema: schema.clone(), record: record.cloned(), metadata, shared })
 }
 
 /// Runs the startup checks of [`build_initial_streams`] on the streams that the data root already has, using their
@@ -154,7 +154,7 @@ pub(crate) fn check_existing_streams(
         let Some(record) = journal.record(&declared.name) else { continue };
         let Some(schema) = compile_schema(&config_from_record(record.clone())?, false)? else { continue };
         let setup = StreamMaintenanceRegistrar { config, declared, root: journal.root() };
-        if let Err(error) = setup.attach(lake, record, &schema, &new_counters(declared, Some(record)))
+        if let Err(error) = setup.attach(lake, record, &schema, &new_state(declared, Some(record)))
             && !error.is_storage_fault()
         {
             return Err(error);
@@ -280,18 +280,18 @@ pub(crate) fn durable_spec(declared: &StreamConfig, schema: Option<&Schema>) -> 
     })
 }
 
-/// Creates the telemetry counters of a stream that enters service.
-pub(crate) fn new_counters(declared: &StreamConfig, record: Option<&JournalStreamMetadata>) -> Arc<StreamCounters> {
-    Arc::new(StreamCounters::new(&declared.name, record.is_some(), record.map(|record| record.end_offset)))
+/// Creates the shared state of a stream that enters service.
+pub(crate) fn new_state(declared: &StreamConfig, record: Option<&JournalStreamMetadata>) -> Arc<SharedStreamState> {
+    Arc::new(SharedStreamState::new(&declared.name, record.is_some(), record.map(|record| record.end_offset)))
 }
 
-/// The schema, journal record, metadata and counters from which a [`ServedStream`] is built.
+/// The schema, journal record, metadata and shared state from which a [`ServedStream`] is built.
 #[expect(missing_docs, reason = "the types of the fields describe them")]
 pub struct ServedStreamConstructorArgs {
     pub schema: Option<Schema>,
     pub record: Option<JournalStreamMetadata>,
     pub metadata: Option<StreamMetadataSummary>,
-    pub counters: Arc<StreamCounters>,
+    pub shared: Arc<SharedStreamState>,
 }
 
 /// Builds the in-memory state ([`ServedStream`]) that connections use for one stream. `index` is its position in the
@@ -307,7 +307,7 @@ pub fn served_stream(
     if let Some(Err(error)) = parts.schema.as_ref().filter(|_| record.is_some()).map(Schema::check_name_case) {
         tracing::warn!(stream = declared.name, %error, "ambiguous field names; migrate the struct to a new column");
     }
-    parts.counters.max_replay.store(settings.max_replay.unwrap_or(u64::MAX), Relaxed);
+    parts.shared.max_replay.store(settings.max_replay.unwrap_or(u64::MAX), Relaxed);
     ServedStream {
         index,
         name: declared.name.clone(),
@@ -325,7 +325,7 @@ pub fn served_stream(
         metadata: parts.metadata.map(|metadata| metadata.uris),
         settings,
         home_shard: index as usize % shards,
-        counters: parts.counters,
+        shared: parts.shared,
         waiting_shards: Default::default(),
         long_polls: AtomicUsize::new(0),
         erased: Default::default(),
@@ -361,7 +361,7 @@ fn console_stream(index: u32, config: &BrokerConfig) -> ServedStream {
         max_message_bytes: 0,
         ..stream_settings(config, &declared)
     };
-    let counters = Arc::new(StreamCounters::new(CONSOLE_STREAM, false, None));
-    let parts = ServedStreamConstructorArgs { schema: None, record: None, metadata: None, counters };
+    let shared = Arc::new(SharedStreamState::new(CONSOLE_STREAM, false, None));
+    let parts = ServedStreamConstructorArgs { schema: None, record: None, metadata: None, shared };
     ServedStream { home_shard: 0, ..served_stream(&declared, settings, index, 1, parts) }
 }

@@ -11,7 +11,7 @@ use streamcast_journal::{JOURNAL_FILE, Journal, JournalAccess, JournalRowReader}
 use streamcast_lake::{MetadataStore, check_migration, check_published_prefix, is_journal_behind};
 use streamcast_proto::json::JsonValue;
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, is_s3_uri, json};
-use streamcast_sys::StreamCounters;
+use streamcast_sys::SharedStreamState;
 use streamcast_table::StreamMetadata;
 
 use super::lake_setup::StreamMaintenanceRegistrar;
@@ -386,11 +386,11 @@ impl StreamLifecycleController for StreamManager {
             return Ok(());
         }
         let schema = Schema::compile(&metadata.live_log.schema, true).map_err(transition_error)?;
-        let counters = Arc::new(StreamCounters::new(&record.name, true, Some(record.end_offset)));
+        let shared = Arc::new(SharedStreamState::new(&record.name, true, Some(record.end_offset)));
         let setup =
             StreamMaintenanceRegistrar { config: &self.config(), declared: &stream_config(stream), root: self.root() };
         let lake = self.lake();
-        setup.attach(lake, &record, &schema, &counters).map_err(transition_error)?;
+        setup.attach(lake, &record, &schema, &shared).map_err(transition_error)?;
         lake.flush_and_unregister(record.id, STOP_TIMEOUT).map_err(transition_error)
     }
 

@@ -14,7 +14,7 @@ use streamcast_lake::{
 use streamcast_proto::{ColumnHistory, DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, resolve_stream_key};
 use streamcast_seek::{KeyIndex, KeyIndexSpec};
 use streamcast_store::{S3Config, StoreConfig};
-use streamcast_sys::{StreamCounters, ThreadCpuAssignment};
+use streamcast_sys::{SharedStreamState, ThreadCpuAssignment};
 use streamcast_table::StreamMetadata;
 
 use super::startup::StartupFailures;
@@ -66,7 +66,7 @@ impl StreamMaintenanceRegistrar<'_> {
         lake: &TableMaintenanceService,
         record: &JournalStreamMetadata,
         schema: &Schema,
-        counters: &Arc<StreamCounters>,
+        shared: &Arc<SharedStreamState>,
     ) -> Result<StreamMetadataSummary, ServiceError> {
         lake.ensure_taken_over(record)?;
         let published = self.declared.published.as_deref();
@@ -102,12 +102,12 @@ impl StreamMaintenanceRegistrar<'_> {
             // Turn off table maintenance for a retired (read-only) stream, which gets no new rows. Erased rows are
             // still purged from its files.
             settings: MaintenanceSettings { maintain: settings.maintain && !retired, ..settings },
-            counters: Arc::clone(counters),
+            shared: Arc::clone(shared),
         })?;
         let summary = StreamMetadataSummary::new(self.root, &metadata, schema);
         Ok(StreamMetadataSummary {
             retention_floor: lake.retention_floor(record.id),
-            key_index: self.key_index(record, schema, metadata.key, counters),
+            key_index: self.key_index(record, schema, metadata.key, shared),
             ..summary
         })
     }
@@ -117,7 +117,7 @@ impl StreamMaintenanceRegistrar<'_> {
         record: &JournalStreamMetadata,
         schema: &Schema,
         columns: Vec<String>,
-        counters: &Arc<StreamCounters>,
+        shared: &Arc<SharedStreamState>,
     ) -> Option<Arc<KeyIndex>> {
         let key = resolve_stream_key(&columns, Some(schema))
             .inspect_err(
@@ -128,7 +128,7 @@ impl StreamMaintenanceRegistrar<'_> {
         Some(Arc::new(KeyIndex::new(KeyIndexSpec {
             stream: record.id,
             stream_id: record.stream_id.clone(),
-            counters: Arc::clone(counters),
+            shared: Arc::clone(shared),
             schema: (!schema.is_any_object()).then(|| schema.clone()),
             columns,
             key,

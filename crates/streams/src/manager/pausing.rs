@@ -53,7 +53,7 @@ impl Drop for RunningOperation<'_> {
 
 impl StreamManager {
     /// Adds the stream that `build` makes for an index to the served streams and the metrics. It takes the place of
-    /// `replica`, whose counters it must have.
+    /// `replica`, whose shared state it must have.
     pub(super) fn add_to_table(
         &self,
         replica: Option<&ServedStream>,
@@ -71,7 +71,7 @@ impl StreamManager {
             table.with([Arc::clone(added.insert(Arc::new(served)))])
         });
         if let Some(added) = added.as_ref().filter(|_| replica.is_none()) {
-            self.telemetry.add_stream(Arc::clone(&added.counters));
+            self.process.add_stream(Arc::clone(&added.shared));
         }
         added
     }
@@ -239,7 +239,7 @@ impl StreamManager {
         drop(permit);
         if outcome.is_ok() {
             // Update the statistics and free the name first, because stopping the file maintenance may take seconds.
-            served.iter().for_each(|stream| self.remove_from_telemetry(stream));
+            served.iter().for_each(|stream| self.unregister(stream));
             self.release(name);
             self.managed_settings.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
             self.unfinished().remove(name);

@@ -86,14 +86,14 @@ impl StreamManager {
     }
 
     fn attach_replica(&self, replica: &ServedStream) -> Result<(), ServiceError> {
-        let (Some(id), counters) = (replica.journal_id, Arc::clone(&replica.counters)) else { return Ok(()) };
-        Ok(self.on_writer(move |writer| writer.attach(id, true, |_| counters).map(drop))??)
+        let (Some(id), shared) = (replica.journal_id, Arc::clone(&replica.shared)) else { return Ok(()) };
+        Ok(self.on_writer(move |writer| writer.attach(id, true, |_| shared).map(drop))??)
     }
 
     /// Closes a replica's subscribers, whose next attempt reaches the leader.
     fn stop_replica(&self, replica: &ServedStream) {
         self.table.change(|table| table.without(&replica.name).with_tombstone(replica));
-        self.remove_from_telemetry(replica);
+        self.unregister(replica);
         for inbox in self.inboxes() {
             inbox.send(ShardCommand::App(SessionInboxMessage::StopSubscribers { stream: Some(replica.index) }), 0);
         }
@@ -155,16 +155,12 @@ impl StreamManager {
             Some(outdated) => self.stop_replica(&outdated),
             None => {}
         }
-        let (counters, settings) =
-            (build::new_counters(declared, Some(&record)), build::stream_settings(&self.config(), declared));
-        let (id, attached) = (record.id, Arc::clone(&counters));
+        let (shared, settings) =
+            (build::new_state(declared, Some(&record)), build::stream_settings(&self.config(), declared));
+        let (id, attached) = (record.id, Arc::clone(&shared));
         self.on_writer(move |writer| writer.attach(id, true, |_| attached))??;
-        let parts = ServedStreamConstructorArgs {
-            schema: Some(schema),
-            record: Some(record),
-            metadata: Some(summary),
-            counters,
-        };
+        let parts =
+            ServedStreamConstructorArgs { schema: Some(schema), record: Some(record), metadata: Some(summary), shared };
         self.add_to_table(None, |index| ServedStream {
             is_replica: true,
             ..build::served_stream(declared, settings, index, self.inboxes().len(), parts)
@@ -221,7 +217,7 @@ fn is_current(replica: &ServedStream, record: &JournalStreamMetadata) -> bool {
     replica.stream_id.as_ref() == Some(&record.stream_id)
         && replica.floor == record.floor
         && replica.schema.as_ref().unwrap_or(&any_object).canonical() == record.schema_canonical
-        && load_end_offset(&replica.counters.end_offset) == Some(record.end_offset)
+        && load_end_offset(&replica.shared.end_offset) == Some(record.end_offset)
 }
 
 /// The settings with which the leader serves a stream, or `None` if the control API has stopped it or is changing it.

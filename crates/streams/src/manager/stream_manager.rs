@@ -22,7 +22,7 @@ use streamcast_lake::{TableMaintenanceService, check_new_stream_location};
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
 use streamcast_session::{ServedStream, ServedStreamsSnapshot, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardInboxSender};
-use streamcast_sys::{BrokerTelemetry, NodeStatus, TypeErasedResult, Watched};
+use streamcast_sys::{NodeStatus, ProcessState, TypeErasedResult, Watched};
 
 use super::build::{self, ServedStreamConstructorArgs};
 use super::failed::FailedStreams;
@@ -79,7 +79,7 @@ pub struct StreamManager {
     inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
     pub(super) node: Arc<Watched<NodeStatus>>,
     /// State and metrics of the broker process.
-    pub telemetry: Arc<BrokerTelemetry>,
+    pub process: Arc<ProcessState>,
     pub(crate) readers: ReaderPoolHandle,
     lake: Arc<TableMaintenanceService>,
     /// Number of streams started in this process.
@@ -112,7 +112,7 @@ pub struct StreamManagerParts {
     pub table: Arc<SharedServedStreams>,
     pub jobs: JobSender,
     pub inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
-    pub telemetry: Arc<BrokerTelemetry>,
+    pub process: Arc<ProcessState>,
     pub readers: ReaderPoolHandle,
     pub lake: Arc<TableMaintenanceService>,
     pub registry: StreamRegistry,
@@ -126,13 +126,13 @@ impl StreamManager {
     /// Takes charge of the streams in `parts.table`, which were started with `config`.
     #[must_use]
     pub fn new(config: BrokerConfig, parts: StreamManagerParts) -> Self {
-        let StreamManagerParts { table, jobs, inboxes, telemetry, readers, lake, registry, waiters, node, replication } =
+        let StreamManagerParts { table, jobs, inboxes, process, readers, lake, registry, waiters, node, replication } =
             parts;
         Self {
             started: AtomicU64::new(config.streams.len() as u64),
             config: RwLock::new(Arc::new(config)),
             root: lake.root().to_owned(),
-            throttle: AdminOperationThrottle::new(Arc::clone(&telemetry)),
+            throttle: AdminOperationThrottle::new(Arc::clone(&process)),
             name_locks: StreamNameLocks::default(),
             operations: OperationTracker::default(),
             failed: FailedStreams::default(),
@@ -142,7 +142,7 @@ impl StreamManager {
             table,
             jobs,
             inboxes,
-            telemetry,
+            process,
             readers,
             lake,
             registry,
@@ -335,8 +335,8 @@ impl StreamManager {
         }
         let schema = build::compile_schema(declared, is_new)?;
         let replica = self.replica_to_replace(&declared.name)?;
-        let (record, counters) = match build::durable_spec(declared, schema.as_ref()) {
-            None => (None, build::new_counters(declared, None)),
+        let (record, shared) = match build::durable_spec(declared, schema.as_ref()) {
+            None => (None, build::new_state(declared, None)),
             Some(spec) => {
                 let declaration = declared.clone();
                 let (source, recorded) = validator.map(|first| (first.source, first.on_recorded)).unzip();
@@ -346,20 +346,20 @@ impl StreamManager {
                 if let Some(recorded) = recorded {
                     recorded(id);
                 }
-                let mut counters = replica.as_ref().map(|replica| Arc::clone(&replica.counters));
-                let (record, counters) = self.on_writer(move |writer| {
+                let mut shared = replica.as_ref().map(|replica| Arc::clone(&replica.shared));
+                let (record, shared) = self.on_writer(move |writer| {
                     let record = writer.attach(id, spec.group_commit, |record| {
-                        Arc::clone(counters.get_or_insert_with(|| build::new_counters(&declaration, Some(record))))
+                        Arc::clone(shared.get_or_insert_with(|| build::new_state(&declaration, Some(record))))
                     });
-                    record.map(|record| (record, counters))
+                    record.map(|record| (record, shared))
                 })??;
-                let counters = counters.unwrap_or_else(|| build::new_counters(declared, Some(&record)));
-                (Some(record), counters)
+                let shared = shared.unwrap_or_else(|| build::new_state(declared, Some(&record)));
+                (Some(record), shared)
             }
         };
         let opened = record.as_ref().zip(schema.as_ref()).map(|(record, schema)| {
             let setup = StreamMaintenanceRegistrar { config: &self.config(), declared, root: &self.root };
-            setup.attach(&self.lake, record, schema, &counters)
+            setup.attach(&self.lake, record, schema, &shared)
         });
         let metadata = match opened.transpose() {
             Ok(metadata) => metadata,
@@ -377,7 +377,7 @@ impl StreamManager {
                 return Err(error);
             }
         };
-        let parts = ServedStreamConstructorArgs { schema, record, metadata, counters };
+        let parts = ServedStreamConstructorArgs { schema, record, metadata, shared };
         let settings = build::stream_settings(&self.config(), declared);
         let served = self.add_to_table(replica.as_deref(), |index| {
             build::served_stream(declared, settings, index, self.inboxes.len(), parts)
@@ -463,7 +463,7 @@ impl StreamManager {
         let _ = self.on_writer(move |writer| writer.detach(id));
         self.lake.abandon(id);
         self.table.change(|table| table.with_tombstone(stream));
-        self.remove_from_telemetry(stream);
+        self.unregister(stream);
     }
 
     pub(super) fn wake_http_readers(&self, stream: &ServedStream) {
@@ -478,7 +478,7 @@ impl StreamManager {
         self.table.change(|table| table.without(&stream.name));
         // Flag the stream as stopping, so that HTTP inserts that looked it up earlier and are still reading their
         // request bodies notice the stop.
-        stream.counters.is_stopping.store(true, SeqCst);
+        stream.shared.status.update(|status| status.is_stopping = true);
         if !self.stop_publishers(Some(stream), LAST_ROWS_TIMEOUT) && stream.durable() {
             // The publishers' last rows did not reach the shards in time, so wait for the journal writer before closing
             // the subscribers; with a slow disk the stream cannot stop sooner anyway. An error means that the writer
@@ -525,18 +525,18 @@ impl StreamManager {
         round()
     }
 
-    /// Removes a stopped stream from maintenance and telemetry. Waits for a maintenance step in progress.
+    /// Removes a stopped stream from maintenance and the process state. Waits for a maintenance step in progress.
     pub(crate) fn release_resources(&self, stream: &ServedStream) {
         if let Some(id) = stream.journal_id {
             self.lake.unregister(id);
             self.table.change(|table| table.with_tombstone(stream));
         }
-        self.remove_from_telemetry(stream);
+        self.unregister(stream);
     }
 
     /// Removes a stream from statistics and metrics. Idempotent.
-    pub(crate) fn remove_from_telemetry(&self, stream: &ServedStream) {
-        self.telemetry.remove_stream(&stream.counters);
+    pub(crate) fn unregister(&self, stream: &ServedStream) {
+        self.process.remove_stream(&stream.shared);
     }
 
     /// Runs `work`, which cannot write, on the writer thread between two transactions and waits for the result. There is
@@ -571,8 +571,8 @@ impl StreamManager {
 /// Waits until a stream has no publishers or subscribers. Returns `false` if some remain after `timeout`.
 pub(crate) fn wait_for_disconnect(stream: &ServedStream, timeout: Duration) -> bool {
     let deadline = Instant::now() + timeout;
-    let counters = &stream.counters;
-    while counters.subscribers.load(Relaxed) > 0 || counters.publishers.load(Relaxed) > 0 {
+    let shared = &stream.shared;
+    while shared.subscribers.load(Relaxed) > 0 || shared.publishers.load(Relaxed) > 0 {
         if Instant::now() >= deadline {
             return false;
         }

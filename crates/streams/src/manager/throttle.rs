@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamcast_sys::BrokerTelemetry;
+use streamcast_sys::ProcessState;
 
 /// Under write load, each admin operation is followed by a pause of this multiple of its duration, which limits admin
 /// operations to a quarter of the time.
@@ -25,7 +25,7 @@ const BUSY_COMMITS_PER_S: f64 = 100.0;
 /// Throttle that decides when the next stream create, stop or delete operation may begin, so that these do not delay
 /// writes.
 pub(crate) struct AdminOperationThrottle {
-    telemetry: Arc<BrokerTelemetry>,
+    process: Arc<ProcessState>,
     state: Mutex<AdminThrottleTimestamps>,
     finished: Condvar,
 }
@@ -44,9 +44,9 @@ pub struct AdminOperationPermit<'a> {
 }
 
 impl AdminOperationThrottle {
-    pub(crate) fn new(telemetry: Arc<BrokerTelemetry>) -> Self {
+    pub(crate) fn new(process: Arc<ProcessState>) -> Self {
         let state = Mutex::new(AdminThrottleTimestamps { paused_until: Instant::now(), running_since: None });
-        Self { telemetry, state, finished: Condvar::new() }
+        Self { process, state, finished: Condvar::new() }
     }
 
     /// Blocks until the previous admin operation and the throttling pause after it are over, then returns a permit for
@@ -65,7 +65,7 @@ impl AdminOperationThrottle {
     }
 
     fn commits(&self) -> u64 {
-        self.telemetry.writer.commits_total.load(Relaxed)
+        self.process.load.commits_total.load(Relaxed)
     }
 }
 
@@ -105,11 +105,11 @@ mod tests {
 
     #[test]
     fn next_operation_waits_for_the_pause() {
-        let telemetry = Arc::new(BrokerTelemetry::new(1));
-        let throttle = AdminOperationThrottle::new(Arc::clone(&telemetry));
+        let process = Arc::new(ProcessState::new(1));
+        let throttle = AdminOperationThrottle::new(Arc::clone(&process));
         let permit = throttle.begin();
         std::thread::sleep(Duration::from_millis(10));
-        telemetry.writer.commits_total.fetch_add(1_000_000, Relaxed);
+        process.load.commits_total.fetch_add(1_000_000, Relaxed);
         let began = permit.began;
         drop(permit);
         let next = throttle.begin();
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn hung_operation_does_not_block_others() {
-        let throttle = AdminOperationThrottle::new(Arc::new(BrokerTelemetry::new(1)));
+        let throttle = AdminOperationThrottle::new(Arc::new(ProcessState::new(1)));
         let hangs = throttle.begin();
         let next = throttle.begin();
         assert!(next.began - hangs.began >= MAX_EXCLUSIVE_TIME);

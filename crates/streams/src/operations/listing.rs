@@ -76,7 +76,7 @@ fn summarise(root: &Path, manager: Option<&StreamManager>, name: String, sources
         () if error.is_some() => StreamState::Failed,
         () if is_stopped => StreamState::Stopped,
         () if retired_us.is_some() => StreamState::Retired,
-        () if served.as_ref().is_some_and(|served| served.counters.is_fenced.load(Relaxed)) => StreamState::Fenced,
+        () if served.as_ref().is_some_and(|served| served.shared.status.get().is_fenced) => StreamState::Fenced,
         () if record.is_none() && configured.is_some_and(|configured| !configured.durable) => StreamState::LiveOnly,
         () => StreamState::Active,
     };

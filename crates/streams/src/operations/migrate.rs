@@ -46,7 +46,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             _ => Vec::new(),
         };
         let served = self.manager().and_then(|manager| manager.find(name));
-        let publishers = served.as_ref().map_or(0, |served| served.counters.publishers.load(Relaxed).max(0) as u64);
+        let publishers = served.as_ref().map_or(0, |served| served.shared.publishers.load(Relaxed).max(0) as u64);
         let is_done = served.is_some() && pending != SchemaMigrationStatus::NewLog;
         drop(served);
         let changed = match args.dry_run || is_done {

@@ -46,7 +46,7 @@ impl DiskSpace {
 
 /// The latest measurement of the data root's file system, shared with maintenance and the metrics.
 #[derive(Debug)]
-pub struct DiskCounters {
+pub struct DiskState {
     /// Space available to unprivileged processes.
     pub free_bytes: AtomicU64,
     /// Space that the reserve file holds.
@@ -57,7 +57,7 @@ pub struct DiskCounters {
     pub is_refusing: AtomicBool,
 }
 
-impl Default for DiskCounters {
+impl Default for DiskState {
     fn default() -> Self {
         Self {
             free_bytes: AtomicU64::new(0),

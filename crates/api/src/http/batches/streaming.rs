@@ -133,7 +133,7 @@ pub(crate) async fn events(
     let registration = request.activity.clone().map(|connection| {
         let (served, principal) = (&read.stream().served, request.caller.policy_principal().map(str::to_owned));
         let next = read.first_page().next.unwrap_or(served.first_offset);
-        request.service.followers.register(connection, principal, Arc::clone(&served.counters), filter, next)
+        request.service.followers.register(connection, principal, Arc::clone(&served.shared), filter, next)
     });
     // An event stream's periodic keep-alive comments already reset the connection's idle timeout, so the read does not
     // have to.

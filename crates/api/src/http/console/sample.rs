@@ -7,7 +7,7 @@ use std::time::{Instant, SystemTime};
 use serde_json::{Map, Value, json};
 use streamcast_proto::is_internal_stream;
 use streamcast_sys::{
-    BrokerTelemetry, NodeRole, NodeStatus, ReplicationCounters, ShardCounters, StreamCounters, WebSocketCloseCause,
+    NodeRole, NodeStatus, ProcessState, ReplicationCounters, ShardCounters, SharedStreamState, WebSocketCloseCause,
     WriterCounters,
 };
 
@@ -35,12 +35,12 @@ pub(crate) struct PreviousTelemetrySample {
 /// Returns an object with `at` (seconds since the Unix epoch), `elapsed_s`, `streams`, `stream_count`, `unlisted` (sums
 /// over the omitted streams), `shards`, `writer`, `closed` (totals by cause), `replication` and `process`. Rates end
 /// in `_per_s`, `busy` is a fraction of one core, and unknown values are null.
-pub(crate) fn sample(telemetry: &BrokerTelemetry, previous: &mut PreviousTelemetrySample) -> Value {
-    sample_at(telemetry, previous, (SystemTime::now(), Instant::now()), process::read(), &process::threads())
+pub(crate) fn sample(process: &ProcessState, previous: &mut PreviousTelemetrySample) -> Value {
+    sample_at(process, previous, (SystemTime::now(), Instant::now()), process::read(), &process::threads())
 }
 
 fn sample_at(
-    telemetry: &BrokerTelemetry,
+    process: &ProcessState,
     previous: &mut PreviousTelemetrySample,
     (wall, now): (SystemTime, Instant),
     process_reading: ProcessStats,
@@ -48,9 +48,10 @@ fn sample_at(
 ) -> Value {
     let elapsed_s = previous.at.map(|before| now.saturating_duration_since(before).as_secs_f64());
     let clock = TelemetrySampleInterval { now, elapsed_s: elapsed_s.filter(|&elapsed_s| elapsed_s > 0.0) };
-    let (listed, stream_count, unlisted) = streams(telemetry, &mut previous.streams, clock);
-    previous.shards.resize(telemetry.shards.len(), [0; 4]);
-    let shards: Vec<Value> = telemetry
+    let (listed, stream_count, unlisted) = streams(process, &mut previous.streams, clock);
+    previous.shards.resize(process.metrics.shards.len(), [0; 4]);
+    let shards: Vec<Value> = process
+        .metrics
         .shards
         .iter()
         .zip(&mut previous.shards)
@@ -60,7 +61,7 @@ fn sample_at(
             describe_shard(shard, thread, before, clock)
         })
         .collect();
-    let writer = describe_writer(&telemetry.writer, &mut previous.writer, &mut previous.commit_us, clock);
+    let writer = describe_writer(&process.metrics.writer, &mut previous.writer, &mut previous.commit_us, clock);
     let cpu_cores =
         previous.at.and_then(|before| process::cpu_cores((before, previous.cpu_s), (now, process_reading.cpu_s)));
     previous.at = Some(now);
@@ -73,8 +74,8 @@ fn sample_at(
         "unlisted": unlisted,
         "shards": shards,
         "writer": writer,
-        "closed": closed(telemetry),
-        "replication": describe_replication(telemetry.node.get(), &telemetry.replication),
+        "closed": closed(process),
+        "replication": describe_replication(process.node.get(), &process.metrics.replication),
         "process": {
             "resident_bytes": process_reading.resident_bytes,
             "cpu_cores": cpu_cores,
@@ -100,11 +101,11 @@ impl TelemetrySampleInterval {
 }
 
 fn streams(
-    telemetry: &BrokerTelemetry,
+    process: &ProcessState,
     previous: &mut HashMap<String, [u64; 2]>,
     clock: TelemetrySampleInterval,
 ) -> (Vec<Value>, usize, Value) {
-    let mut present = telemetry.streams();
+    let mut present = process.streams();
     present.retain(|stream| !is_internal_stream(&stream.name));
     let mut before = std::mem::take(previous);
     let mut described = Vec::with_capacity(present.len());
@@ -132,7 +133,7 @@ fn streams(
     (listed.collect(), stream_count, unlisted)
 }
 
-fn describe_stream(stream: &StreamCounters, rows: u64, rates: [f64; 2], now: Instant) -> Value {
+fn describe_stream(stream: &SharedStreamState, rows: u64, rates: [f64; 2], now: Instant) -> Value {
     let since_start_s = now.saturating_duration_since(stream.started.1).as_secs_f64();
     let age_s = match stream.last_send_us.load(Relaxed) {
         0 => stream.last_row_us().map(|ts_us| unix_s(SystemTime::now()) - ts_us as f64 / 1e6),
@@ -227,9 +228,9 @@ fn describe_replication(node: NodeStatus, counters: &ReplicationCounters) -> Val
     })
 }
 
-fn closed(telemetry: &BrokerTelemetry) -> Map<String, Value> {
+fn closed(process: &ProcessState) -> Map<String, Value> {
     let total = |cause: WebSocketCloseCause| -> u64 {
-        telemetry.shards.iter().map(|shard| shard.closed_total[cause as usize].load(Relaxed)).sum()
+        process.metrics.shards.iter().map(|shard| shard.closed_total[cause as usize].load(Relaxed)).sum()
     };
     WebSocketCloseCause::ALL.into_iter().map(|(cause, label)| (label.to_owned(), total(cause).into())).collect()
 }
@@ -241,28 +242,28 @@ mod tests {
 
     use super::*;
 
-    fn take(telemetry: &BrokerTelemetry, previous: &mut PreviousTelemetrySample, now: Instant, cpu_s: f64) -> Value {
+    fn take(process: &ProcessState, previous: &mut PreviousTelemetrySample, now: Instant, cpu_s: f64) -> Value {
         let process_reading = ProcessStats { cpu_s: Some(cpu_s), ..ProcessStats::default() };
         let thread = ThreadStats { name: "shard-0".to_owned(), running_s: cpu_s, waiting_s: 0.0 };
-        sample_at(telemetry, previous, (SystemTime::now(), now), process_reading, &[thread])
+        sample_at(process, previous, (SystemTime::now(), now), process_reading, &[thread])
     }
 
     #[test]
     fn totals_become_rates_over_the_time_that_passed() {
-        let telemetry = BrokerTelemetry::new(1);
-        let stream = Arc::new(StreamCounters::new("r", true, Some(1)));
+        let process = ProcessState::new(1);
+        let stream = Arc::new(SharedStreamState::new("r", true, Some(1)));
         stream.rows_total.store(1_000, Relaxed);
-        telemetry.add_stream(stream.clone());
+        process.add_stream(stream.clone());
         let (mut previous, began) = (PreviousTelemetrySample::default(), Instant::now());
-        let first = take(&telemetry, &mut previous, began, 1.0);
+        let first = take(&process, &mut previous, began, 1.0);
         assert_eq!(first["streams"][0]["rows_per_s"], 0.0, "the first sample has no rate");
         assert_eq!(first["elapsed_s"], Value::Null);
 
         stream.rows_total.store(1_500, Relaxed);
         stream.peak_lag_frames.store(7, Relaxed);
-        telemetry.shards[0].delivered_frames_total.store(400, Relaxed);
-        telemetry.writer.commit_us.record(300);
-        let second = take(&telemetry, &mut previous, began + Duration::from_secs(2), 1.5);
+        process.metrics.shards[0].delivered_frames_total.store(400, Relaxed);
+        process.metrics.writer.commit_us.record(300);
+        let second = take(&process, &mut previous, began + Duration::from_secs(2), 1.5);
         assert_eq!(second["streams"][0]["rows_per_s"], 250.0);
         assert_eq!(second["streams"][0]["lag_frames"], 7);
         assert_eq!(second["shards"][0]["deliveries_per_s"], 200.0);
@@ -270,7 +271,7 @@ mod tests {
         assert_eq!(second["shards"][0]["busy"], 0.25);
         assert!(second["writer"]["commit_p99_us"].as_f64().is_some_and(|us| (256.0..=512.0).contains(&us)));
 
-        let third = take(&telemetry, &mut previous, began + Duration::from_secs(3), 1.5);
+        let third = take(&process, &mut previous, began + Duration::from_secs(3), 1.5);
         assert_eq!(third["streams"][0]["rows_per_s"], 0.0);
         assert_eq!(third["streams"][0]["lag_frames"], 0, "a peak is reported once");
         assert_eq!(third["writer"]["commit_p99_us"], Value::Null);
@@ -281,17 +282,17 @@ mod tests {
 
     #[test]
     fn only_the_busiest_streams_are_listed_and_internal_ones_never() {
-        let telemetry = BrokerTelemetry::new(1);
-        telemetry.add_stream(Arc::new(StreamCounters::new(streamcast_proto::CONSOLE_STREAM, false, None)));
-        let busy = Arc::new(StreamCounters::new("busy", false, None));
+        let process = ProcessState::new(1);
+        process.add_stream(Arc::new(SharedStreamState::new(streamcast_proto::CONSOLE_STREAM, false, None)));
+        let busy = Arc::new(SharedStreamState::new("busy", false, None));
         for number in 0..MAX_LISTED_STREAMS + 10 {
-            telemetry.add_stream(Arc::new(StreamCounters::new(&format!("s{number}"), false, None)));
+            process.add_stream(Arc::new(SharedStreamState::new(&format!("s{number}"), false, None)));
         }
-        telemetry.add_stream(busy.clone());
+        process.add_stream(busy.clone());
         let (mut previous, began) = (PreviousTelemetrySample::default(), Instant::now());
-        take(&telemetry, &mut previous, began, 0.0);
+        take(&process, &mut previous, began, 0.0);
         busy.rows_total.store(10, Relaxed);
-        let seen = take(&telemetry, &mut previous, began + Duration::from_secs(1), 0.0);
+        let seen = take(&process, &mut previous, began + Duration::from_secs(1), 0.0);
         assert_eq!(seen["streams"].as_array().map(Vec::len), Some(MAX_LISTED_STREAMS));
         assert_eq!(seen["streams"][0]["name"], "busy");
         assert_eq!(seen["stream_count"], MAX_LISTED_STREAMS + 11);

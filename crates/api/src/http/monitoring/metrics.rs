@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 use streamcast_sys::{
-    BrokerTelemetry, DiskCounters, LOST_LOG_LINES_TOTAL, Log2Histogram, ShardCounters, StreamCounters,
+    DiskState, LOST_LOG_LINES_TOTAL, Log2Histogram, ProcessState, ShardCounters, SharedStreamState,
     WebSocketCloseCause, WriterCounters,
 };
 
@@ -25,19 +25,19 @@ pub(crate) const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// # Errors
 /// Fails if a metric family is malformed, which is a bug.
 pub(crate) fn render(
-    telemetry: &BrokerTelemetry,
+    process: &ProcessState,
     ready: bool,
     http_families: Vec<MetricFamily>,
 ) -> prometheus::Result<String> {
     let mut families = MetricFamilies::default();
     families.broker(ready);
-    families.shards(telemetry);
-    families.writer(&telemetry.writer);
-    families.disk(&telemetry.disk);
-    families.replication(telemetry.node.get().role, &telemetry.replication);
-    families.relay(&telemetry.relay);
-    families.memory(&telemetry.memory);
-    families.streams(telemetry);
+    families.shards(process);
+    families.writer(&process.metrics.writer);
+    families.disk(&process.disk);
+    families.replication(process.node.get().role, &process.metrics.replication);
+    families.relay(&process.metrics.relay);
+    families.memory(&process.memory);
+    families.streams(process);
     families.process();
     families.0.extend(http_families);
     families.0.retain(|family| !family.get_metric().is_empty());
@@ -80,28 +80,28 @@ impl MetricFamilies {
         self.counter("streamcast_lost_log_lines_total", help, LOST_LOG_LINES_TOTAL.load(Relaxed) as f64);
     }
 
-    fn shards(&mut self, telemetry: &BrokerTelemetry) {
+    fn shards(&mut self, process: &ProcessState) {
         for (name, help, read) in SHARD_COUNTERS {
-            let metrics = each_shard(telemetry, |labels, shard| counter(labels, total(read(shard))));
+            let metrics = each_shard(process, |labels, shard| counter(labels, total(read(shard))));
             self.add(MetricType::COUNTER, name, help, metrics);
         }
         for (name, help, read) in SHARD_GAUGES {
-            let metrics = each_shard(telemetry, |labels, shard| gauge(labels, level(read(shard))));
+            let metrics = each_shard(process, |labels, shard| gauge(labels, level(read(shard))));
             self.add(MetricType::GAUGE, name, help, metrics);
         }
         self.gauge(
             "streamcast_max_connections",
             "Effective connection limit: max_connections, reduced if the open file limit requires it.",
-            total(&telemetry.max_connections),
+            total(&process.max_connections),
         );
-        let cores = each_shard(telemetry, |labels, shard| gauge(labels, total(&shard.core_plus_one) - 1.0));
+        let cores = each_shard(process, |labels, shard| gauge(labels, total(&shard.core_plus_one) - 1.0));
         self.add(
             MetricType::GAUGE,
             "streamcast_shard_core",
             "CPU that the shard is pinned to, or -1 before the shard has started.",
             cores,
         );
-        let longest = each_shard(telemetry, |labels, shard| gauge(labels, total(&shard.loop_iteration_max_us) / 1e6));
+        let longest = each_shard(process, |labels, shard| gauge(labels, total(&shard.loop_iteration_max_us) / 1e6));
         self.add(
             MetricType::GAUGE,
             "streamcast_loop_iteration_max_seconds",
@@ -109,7 +109,7 @@ impl MetricFamilies {
             longest,
         );
         let mut closed = Vec::new();
-        for (index, shard) in telemetry.shards.iter().enumerate() {
+        for (index, shard) in process.metrics.shards.iter().enumerate() {
             for (cause, label) in WebSocketCloseCause::ALL {
                 let labels = [("shard", &*index.to_string()), ("cause", label)];
                 closed.push(counter(&labels, total(&shard.closed_total[cause as usize])));
@@ -196,22 +196,22 @@ impl MetricFamilies {
         self.add(MetricType::HISTOGRAM, "streamcast_group_rows", "Rows per journal transaction.", vec![group]);
     }
 
-    fn disk(&mut self, disk: &DiskCounters) {
+    fn disk(&mut self, disk: &DiskState) {
         let help = "Free space of the data root's file system in bytes, without the reserve.";
         self.gauge("streamcast_disk_free_bytes", help, total(&disk.free_bytes));
         let help = "Bytes held in reserve for deletion, retention and erasure; 0 while the reserve is released.";
         self.gauge("streamcast_disk_reserve_bytes", help, total(&disk.reserve_bytes));
     }
 
-    fn streams(&mut self, telemetry: &BrokerTelemetry) {
-        let mut streams = telemetry.streams();
+    fn streams(&mut self, process: &ProcessState) {
+        let mut streams = process.streams();
         // A restarted stream can be listed twice. Export only its latest counters, to avoid duplicate Prometheus
         // series.
         streams.reverse();
         let mut seen = std::collections::HashSet::new();
         streams.retain(|stream| seen.insert(stream.name.clone()));
         streams.reverse();
-        let each = |make: &dyn Fn(MetricLabels, &StreamCounters) -> Option<Metric>| -> Vec<Metric> {
+        let each = |make: &dyn Fn(MetricLabels, &SharedStreamState) -> Option<Metric>| -> Vec<Metric> {
             streams.iter().filter_map(|stream| make(&[("stream", &stream.name)], stream)).collect()
         };
         for (name, help, read) in STREAM_COUNTERS {
@@ -240,7 +240,7 @@ impl MetricFamilies {
             ends,
         );
         let refused = each(&|labels, stream| {
-            stream.durable.then(|| gauge(labels, f64::from(u8::from(stream.is_refused_for_space.load(Relaxed)))))
+            stream.durable.then(|| gauge(labels, f64::from(u8::from(stream.status.get().is_refused_for_space))))
         });
         let help = "1 if the stream's rows are refused because the disk is low on space, otherwise 0.";
         self.add(MetricType::GAUGE, "streamcast_stream_refused_for_space", help, refused);
@@ -249,7 +249,7 @@ impl MetricFamilies {
             "streamcast_stream_fenced",
             "1 if the durable stream refuses rows because this broker does not own it.",
             each(&|labels, stream| {
-                stream.durable.then(|| gauge(labels, f64::from(u8::from(stream.is_fenced.load(Relaxed)))))
+                stream.durable.then(|| gauge(labels, f64::from(u8::from(stream.status.get().is_fenced))))
             }),
         );
         self.tables(&each);
@@ -310,7 +310,7 @@ impl MetricFamilies {
     }
 }
 
-type TableMetricReader = fn(&StreamCounters, SystemTime) -> Option<f64>;
+type TableMetricReader = fn(&SharedStreamState, SystemTime) -> Option<f64>;
 
 const STREAM_TABLES: [(&str, &str, TableMetricReader); 8] = [
     (
@@ -359,7 +359,8 @@ const STREAM_TABLES: [(&str, &str, TableMetricReader); 8] = [
 ];
 
 /// Callback that builds one Prometheus metric per stream with the given constructor and returns them all.
-type StreamMetricCollector<'a> = dyn Fn(&dyn Fn(MetricLabels, &StreamCounters) -> Option<Metric>) -> Vec<Metric> + 'a;
+type StreamMetricCollector<'a> =
+    dyn Fn(&dyn Fn(MetricLabels, &SharedStreamState) -> Option<Metric>) -> Vec<Metric> + 'a;
 
 type PrometheusMetricDescriptor<T, C> = (&'static str, &'static str, fn(&T) -> &C);
 
@@ -475,7 +476,7 @@ const SHARD_GAUGES: [PrometheusMetricDescriptor<ShardCounters, AtomicI64>; 11] =
     ),
 ];
 
-const STREAM_COUNTERS: [PrometheusMetricDescriptor<StreamCounters, AtomicU64>; 6] = [
+const STREAM_COUNTERS: [PrometheusMetricDescriptor<SharedStreamState, AtomicU64>; 6] = [
     ("streamcast_stream_rows_total", "Rows that the stream has accepted since it was opened.", |stream| {
         &stream.rows_total
     }),
@@ -485,22 +486,24 @@ const STREAM_COUNTERS: [PrometheusMetricDescriptor<StreamCounters, AtomicU64>; 6
     ("streamcast_stream_refused_frames_total", "Publish frames answered with bad_frame or rejected.", |stream| {
         &stream.refused_frames_total
     }),
-    ("streamcast_stream_sealed_rows_total", "Rows sealed into Parquet files.", |stream| &stream.lake.sealed_rows_total),
+    ("streamcast_stream_sealed_rows_total", "Rows sealed into Parquet files.", |stream| {
+        &stream.metrics.sealed_rows_total
+    }),
     ("streamcast_stream_merged_files_total", "Parquet files that compaction has merged into larger ones.", |stream| {
-        &stream.lake.merged_files_total
+        &stream.metrics.merged_files_total
     }),
     ("streamcast_stream_table_errors_total", "Failed maintenance passes of the stream.", |stream| {
         &stream.lake.errors_total
     }),
 ];
 
-const STREAM_GAUGES: [PrometheusMetricDescriptor<StreamCounters, AtomicI64>; 3] = [
+const STREAM_GAUGES: [PrometheusMetricDescriptor<SharedStreamState, AtomicI64>; 3] = [
     ("streamcast_stream_subscribers", "Subscribers connected to the stream.", |stream| &stream.subscribers),
     ("streamcast_stream_publishers", "Publishers connected to the stream.", |stream| &stream.publishers),
     ("streamcast_stream_queued_rows", "Rows of the stream queued for the writer.", |stream| &stream.queued_rows),
 ];
 
-const KEY_INDEX_GAUGES: [PrometheusMetricDescriptor<StreamCounters, AtomicU64>; 3] = [
+const KEY_INDEX_GAUGES: [PrometheusMetricDescriptor<SharedStreamState, AtomicU64>; 3] = [
     ("streamcast_stream_keys", "Distinct keys that a snapshot of the stream has.", |stream| &stream.key_index.keys),
     ("streamcast_stream_snapshot_bytes", "Memory for the latest row of every key.", |stream| &stream.key_index.bytes),
     ("streamcast_stream_snapshot_refused", "1 if the stream exceeds `max_keys` or `max_snapshot_bytes`.", |stream| {
@@ -508,9 +511,9 @@ const KEY_INDEX_GAUGES: [PrometheusMetricDescriptor<StreamCounters, AtomicU64>; 
     }),
 ];
 
-fn each_shard(telemetry: &BrokerTelemetry, make: impl Fn(MetricLabels, &ShardCounters) -> Metric) -> Vec<Metric> {
+fn each_shard(process: &ProcessState, make: impl Fn(MetricLabels, &ShardCounters) -> Metric) -> Vec<Metric> {
     let with_index = |(index, shard): (usize, &ShardCounters)| make(&[("shard", &index.to_string())], shard);
-    telemetry.shards.iter().enumerate().map(with_index).collect()
+    process.metrics.shards.iter().enumerate().map(with_index).collect()
 }
 
 fn total(value: &AtomicU64) -> f64 {

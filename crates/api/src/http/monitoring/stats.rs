@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
-use streamcast_sys::{BrokerTelemetry, StreamCounters};
+use streamcast_sys::{ProcessState, SharedStreamState};
 
 #[derive(Serialize)]
 struct StatsResponseBody<'a> {
@@ -30,12 +30,12 @@ struct StreamStatsEntry<'a> {
 /// # Errors
 /// Passes on serde's error, which cannot occur for these types.
 pub(crate) fn document(
-    telemetry: &BrokerTelemetry,
+    process: &ProcessState,
     visible: impl Fn(&str) -> bool,
     wall: SystemTime,
     now: Instant,
 ) -> serde_json::Result<String> {
-    let streams = telemetry.streams();
+    let streams = process.streams();
     let listed =
         streams.iter().filter(|stream| !streamcast_proto::is_internal_stream(&stream.name) && visible(&stream.name));
     serde_json::to_string(&StatsResponseBody {
@@ -44,7 +44,7 @@ pub(crate) fn document(
     })
 }
 
-fn entry(stream: &StreamCounters, now: Instant) -> StreamStatsEntry<'_> {
+fn entry(stream: &SharedStreamState, now: Instant) -> StreamStatsEntry<'_> {
     let (started_wall, started) = stream.started;
     let uptime_s = now.saturating_duration_since(started).as_secs_f64();
     let last_send_us = stream.last_send_us.load(Relaxed);
@@ -76,21 +76,21 @@ mod tests {
 
     #[test]
     fn document_has_the_documented_keys_order_and_types() {
-        let telemetry = BrokerTelemetry::new(1);
-        let mut durable = StreamCounters::new("r \"1\"", true, Some(4));
+        let process = ProcessState::new(1);
+        let mut durable = SharedStreamState::new("r \"1\"", true, Some(4));
         let began = Instant::now();
         durable.started = (UNIX_EPOCH + Duration::from_secs(100), began);
         durable.subscribers = 2.into();
         durable.last_send_us = 103_500_000.into();
         durable.last_send_after_us = 3_500_000.into();
-        let mut live = StreamCounters::new("lv", false, None);
+        let mut live = SharedStreamState::new("lv", false, None);
         live.started = (UNIX_EPOCH + Duration::from_millis(100_250), began);
-        telemetry.add_stream(Arc::new(durable));
-        telemetry.add_stream(Arc::new(StreamCounters::new(streamcast_proto::CONSOLE_STREAM, false, None)));
-        telemetry.add_stream(Arc::new(live));
+        process.add_stream(Arc::new(durable));
+        process.add_stream(Arc::new(SharedStreamState::new(streamcast_proto::CONSOLE_STREAM, false, None)));
+        process.add_stream(Arc::new(live));
         let wall = UNIX_EPOCH + Duration::from_secs(105);
         assert_eq!(
-            document(&telemetry, |_| true, wall, began + Duration::from_secs(5)).expect("json"),
+            document(&process, |_| true, wall, began + Duration::from_secs(5)).expect("json"),
             concat!(
                 r#"{"served_at":105.0,"streams":[{"name":"r \"1\"","durable":true,"end_offset":4,"subscribers":2,"#,
                 r#""started_ts":100.0,"uptime_s":5.0,"last_send_ts":103.5,"last_send_age_s":1.5},"#,

@@ -102,7 +102,7 @@ pub(crate) async fn compact_once(
         merge_unpublished(context, stream, &view, &inputs).await
     };
     merged.inspect_err(|error| record_unreadable(stream, &inputs, error))?;
-    stream.counters.lake.merged_files_total.fetch_add(inputs.len() as u64, Relaxed);
+    stream.shared.metrics.merged_files_total.fetch_add(inputs.len() as u64, Relaxed);
     Ok(true)
 }
 
@@ -121,7 +121,7 @@ fn record_unreadable(stream: &StreamMaintenanceState, inputs: &[Arc<ParquetFileE
         let mut unreadable = stream.unreadable();
         unreadable.uris.extend(uris);
         unreadable.until = Some(Instant::now() + UNREADABLE_RETRY_DELAY);
-        stream.counters.lake.record_failure(READ_TASK, error.with_help().to_string());
+        stream.shared.lake.record_failure(READ_TASK, error.with_help().to_string());
     }
 }
 
@@ -130,7 +130,7 @@ fn still_unreadable(stream: &StreamMaintenanceState) -> HashSet<String> {
     let mut unreadable = stream.unreadable();
     if unreadable.until.take_if(|until| *until <= Instant::now()).is_some() {
         unreadable.uris.clear();
-        stream.counters.lake.record_success(READ_TASK);
+        stream.shared.lake.record_success(READ_TASK);
     }
     unreadable.uris.clone()
 }
@@ -172,7 +172,7 @@ async fn merge_published(
     let new = NewParquetFileEntry { published: true, ..new };
     let view = context.catalog.replace(stream.log, range, &[new], deadline_us(LOCAL_DELETE_DELAY))?;
     failpoint("compact: catalog updated");
-    stream.counters.lake.update(&view_metrics(&view));
+    stream.shared.lake.update(&view_metrics(&view));
     Ok(())
 }
 
@@ -196,7 +196,7 @@ async fn merge_unpublished(
     let range = (new.file.start, new.file.end);
     let view = context.catalog.replace(stream.log, range, &[new], deadline_us(LOCAL_DELETE_DELAY))?;
     failpoint("compact: catalog updated");
-    stream.counters.lake.update(&view_metrics(&view));
+    stream.shared.lake.update(&view_metrics(&view));
     Ok(())
 }
 

@@ -48,8 +48,8 @@ pub(crate) async fn compact_unpublished(
         let range = (new.file.start, new.file.end);
         let after = context.catalog.replace(stream.log, range, &[new], deadline_us(LOCAL_DELETE_DELAY))?;
         failpoint("pre-publish: catalog updated");
-        stream.counters.lake.update(&view_metrics(&after));
-        stream.counters.lake.merged_files_total.fetch_add(inputs.len() as u64, Relaxed);
+        stream.shared.lake.update(&view_metrics(&after));
+        stream.shared.metrics.merged_files_total.fetch_add(inputs.len() as u64, Relaxed);
         merged += inputs.len();
     }
     Ok(merged)

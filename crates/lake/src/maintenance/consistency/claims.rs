@@ -8,7 +8,7 @@ use streamcast_journal::{Command, DataLossRepairPlan, JournalAccess};
 use streamcast_proto::{
     DiagnosticDisplayExt as _, EmptyOffsetRange, JournalStreamMetadata, Schema, check_durable_name,
 };
-use streamcast_sys::{StreamCounters, failpoint, now_us};
+use streamcast_sys::{SharedStreamState, failpoint, now_us};
 use streamcast_table::{CommitOptions, IcebergTable, StreamMetadata, TableError};
 
 use super::fencing::{RECORD_TIMEOUT, is_copy, local_claim};
@@ -146,7 +146,7 @@ fn unregistered_state(
         start_offset: live.start_offset,
         replay_published: false,
         settings: MaintenanceSettings { maintain: false, purge: false, ..MaintenanceSettings::default() },
-        counters: Arc::new(StreamCounters::new(&record.name, true, Some(record.end_offset))),
+        shared: Arc::new(SharedStreamState::new(&record.name, true, Some(record.end_offset))),
     };
     StreamMaintenanceState::new(context, &params)
 }

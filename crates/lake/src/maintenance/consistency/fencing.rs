@@ -110,7 +110,7 @@ pub(crate) fn update_note(
     let mut note = ownership.note();
     let before = *note;
     change(&mut note);
-    stream.counters.is_fenced.store(note.is_lost || note.released_end.is_some(), SeqCst);
+    stream.shared.status.update(|status| status.is_fenced = note.is_lost || note.released_end.is_some());
     if *note != before
         && let Err(error) = context.catalog.set_claim_notes(&[(&stream.stream_id, *note)])
     {
@@ -130,7 +130,7 @@ pub(crate) fn fence_if_lost(
     }
     let end = stream.mark_unverified();
     if context.jobs.get().is_some() || stream.has_tasks() {
-        if !stream.counters.lake.is_failing(OWNERSHIP_TASK) {
+        if !stream.shared.lake.is_failing(OWNERSHIP_TASK) {
             tracing::error!(
                 stream = stream.name,
                 error = %error.coded(),
@@ -138,7 +138,7 @@ pub(crate) fn fence_if_lost(
                 "this broker may not write the stream and refuses its publishers"
             );
         }
-        stream.counters.lake.record_failure(OWNERSHIP_TASK, error.coded().to_string());
+        stream.shared.lake.record_failure(OWNERSHIP_TASK, error.coded().to_string());
     }
     // Only rows accepted by a running broker could hide the finding from the next startup.
     let unverified_end = context.stream(stream.id).map(|_| end);
@@ -150,7 +150,7 @@ pub(crate) fn fence_if_lost(
 /// Records that the data root has passed all checks against the record and the tables.
 pub(crate) fn mark_verified(context: &SharedMaintenanceResources, stream: &StreamMaintenanceState) {
     stream.mark_verified();
-    stream.counters.lake.record_success(OWNERSHIP_TASK);
+    stream.shared.lake.record_success(OWNERSHIP_TASK);
     update_note(context, stream, |note| (note.is_lost, note.unverified_end) = (false, None));
 }
 
@@ -189,7 +189,7 @@ pub(crate) async fn watch_ownership(context: Arc<SharedMaintenanceResources>, mu
     while tokio::time::timeout(CHECK_INTERVAL, stop.wait_for(|stop| *stop)).await.is_err() {
         let is_watched = |stream: &&Arc<StreamMaintenanceState>| {
             let is_external = stream.ownership.as_ref().is_some_and(|ownership| ownership.claim.is_external);
-            stream.has_tasks() && (is_external || stream.counters.is_fenced.load(Relaxed))
+            stream.has_tasks() && (is_external || stream.shared.status.get().is_fenced)
         };
         let watched: Vec<_> = {
             let streams = context.streams.read().unwrap_or_else(PoisonError::into_inner);
@@ -200,7 +200,7 @@ pub(crate) async fn watch_ownership(context: Arc<SharedMaintenanceResources>, mu
         turn = (turn + idle_checks) % count;
         for (index, stream) in watched.into_iter().enumerate() {
             let Some(ownership) = &stream.ownership else { continue };
-            let end = stream.counters.end_offset.load(Relaxed);
+            let end = stream.shared.end_offset.load(Relaxed);
             let is_due = ownership.checked_end.load(Relaxed) != end || (index + turn) % count < idle_checks;
             if is_due && !ownership.is_checking.swap(true, SeqCst) {
                 stream.domain.spawn(check_once(Arc::clone(&context), Arc::clone(&stream), end));

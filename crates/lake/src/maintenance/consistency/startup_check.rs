@@ -277,7 +277,7 @@ pub(crate) async fn check_before_serving(
     stream: &Arc<StreamMaintenanceState>,
 ) -> Result<(), MaintenanceError> {
     update_note(context, stream, |_| {});
-    let (is_refusing, location) = (stream.counters.is_fenced.load(Relaxed), stream.location.clone());
+    let (is_refusing, location) = (stream.shared.status.get().is_fenced, stream.location.clone());
     let result = if stream.is_local() {
         open_and_verify(context, stream).await
     } else if stream.is_copy() || is_refusing && stream.has_tasks() && context.jobs.get().is_some() {

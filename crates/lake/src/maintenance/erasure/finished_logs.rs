@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_proto::{JournalStreamMetadata, Schema};
-use streamcast_sys::{StreamCounters, may_exist, now_us};
+use streamcast_sys::{SharedStreamState, may_exist, now_us};
 use streamcast_table::{FinishedLogMetadata, IcebergTable, StreamMetadata};
 
 use super::purging::list_table_data;
@@ -158,7 +158,7 @@ pub(crate) async fn open_finished_log(
             start_offset,
             replay_published: false,
             settings: stream.settings.clone(),
-            counters: Arc::new(StreamCounters::new(&stream.name, true, Some(log.end_offset))),
+            shared: Arc::new(SharedStreamState::new(&stream.name, true, Some(log.end_offset))),
         },
     )?);
     // Skip the check for a stale data root: a finished log accepts no rows, and the check runs for the stream's live

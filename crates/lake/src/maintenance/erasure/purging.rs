@@ -279,7 +279,7 @@ pub(crate) async fn rewrite_file(
         None => context.catalog.replace(stream.log, range, &[], deadline_us(Duration::ZERO))?,
     };
     failpoint("purge: catalog updated");
-    stream.counters.lake.update(&view_metrics(&view));
+    stream.shared.lake.update(&view_metrics(&view));
     Ok(())
 }
 

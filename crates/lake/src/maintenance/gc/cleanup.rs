@@ -84,7 +84,7 @@ pub(crate) async fn empty_trash(
             summary.deleted += 1;
             if stuck.get(&trash.log) == Some(&trash.uri) {
                 stuck.remove(&trash.log);
-                owner().inspect(|stream| stream.counters.lake.record_success(DELETE_TASK));
+                owner().inspect(|stream| stream.shared.lake.record_success(DELETE_TASK));
             }
             continue;
         };
@@ -99,7 +99,7 @@ pub(crate) async fn empty_trash(
                 help = error.help_text(),
                 "cannot delete obsolete files; retrying in a minute"
             );
-            owner().inspect(|stream| stream.counters.lake.record_failure(DELETE_TASK, error.with_help().to_string()));
+            owner().inspect(|stream| stream.shared.lake.record_failure(DELETE_TASK, error.with_help().to_string()));
         }
         summary.first_error.get_or_insert(error);
     }
@@ -189,9 +189,9 @@ pub(crate) async fn expire_snapshots(
     match &result {
         Err(error @ TableError::CleanupFailed(_)) if began.elapsed() >= SLOW_EXPIRY_THRESHOLD => {
             *stream.expiry_paused_until() = Some(Instant::now() + EXPIRY_BACKOFF_FACTOR * began.elapsed());
-            stream.counters.lake.record_failure(EXPIRY_TASK, error.with_help().to_string());
+            stream.shared.lake.record_failure(EXPIRY_TASK, error.with_help().to_string());
         }
-        _ => stream.counters.lake.record_success(EXPIRY_TASK),
+        _ => stream.shared.lake.record_success(EXPIRY_TASK),
     }
     if result.is_err() {
         *slot = None;
@@ -294,8 +294,8 @@ fn report_retention(
     result: Result<RetentionOutcome, LifecycleError>,
 ) {
     match &result {
-        Ok(_) => stream.counters.lake.record_success(task),
-        Err(error) => stream.counters.lake.record_failure(task, error.with_help().to_string()),
+        Ok(_) => stream.shared.lake.record_success(task),
+        Err(error) => stream.shared.lake.record_failure(task, error.with_help().to_string()),
     }
     match result {
         Ok(RetentionOutcome::Unchanged) => {}

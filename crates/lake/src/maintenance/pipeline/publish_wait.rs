@@ -89,7 +89,7 @@ async fn flush_through(
     end: i64,
 ) -> Result<(), MaintenanceError> {
     metadata_sync::sync_metadata(context, stream).await?;
-    sealing::seal_all(context, stream, end.max(stream.counters.end_offset.load(SeqCst)), true).await?;
+    sealing::seal_all(context, stream, end.max(stream.shared.end_offset.load(SeqCst)), true).await?;
     publishing::publish(context, stream).await?;
     // Sync the stream metadata again: if publishing had to recreate a deleted table, the metadata copy next to it may
     // be gone too.

@@ -122,7 +122,7 @@ async fn publish_next(
     failpoint("publish: table committed");
     let view = context.catalog.mark_published(stream.log, &starts, published_end)?;
     failpoint("publish: catalog updated");
-    stream.counters.lake.update(&view_metrics(&view));
+    stream.shared.lake.update(&view_metrics(&view));
     if context.is_replicated() {
         context.evict_journal(stream, &view);
     }
@@ -186,6 +186,6 @@ pub(crate) fn update_lag_metrics(
         };
         numbers.unpublished_since_us = Some(since_us.unwrap_or(0));
     }
-    stream.counters.lake.update(&numbers);
+    stream.shared.lake.update(&numbers);
     Ok(())
 }

@@ -124,7 +124,7 @@ async fn unpublish_lost_files(
     if !recoverable.is_empty() {
         let view = context.catalog.mark_unpublished(stream.log, &recoverable)?;
         failpoint("republish: files marked unpublished");
-        stream.counters.lake.update(&view_metrics(&view));
+        stream.shared.lake.update(&view_metrics(&view));
         // Schedule a rewrite of `holes.json` and the metadata copy: whatever deleted the table's files may have deleted
         // them too.
         stream.holes_dirty.set();

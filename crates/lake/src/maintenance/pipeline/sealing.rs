@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use streamcast_journal::WRITE_BURST_GRACE;
 use streamcast_proto::{DiagnosticDisplayExt as _, row_frame_bytes};
-use streamcast_sys::{BrokerTelemetry, StreamParquetFileStats, ThrottlePriority, failpoint, with_priority};
+use streamcast_sys::{ProcessState, StreamParquetFileStats, ThrottlePriority, failpoint, with_priority};
 use streamcast_table::{FileNameFormat, IcebergTable, JsonToParquetWriter};
 
 use crate::catalog::{LogFileListView, NewParquetFileEntry, ParquetFileOrigin};
@@ -44,7 +44,7 @@ pub(crate) struct SealedFileSummary {
 
 /// Returns the approximate frame bytes of the stream's unsealed rows.
 fn unsealed_bytes(stream: &StreamMaintenanceState) -> i64 {
-    stream.counters.frame_bytes_total.load(Relaxed) as i64 - stream.sealed_frame_bytes.load(Relaxed)
+    stream.shared.metrics.frame_bytes_total.load(Relaxed) as i64 - stream.sealed_frame_bytes.load(Relaxed)
 }
 
 /// Returns a stream's seal backlog: its unsealed bytes minus the size of one full Parquet file, negative if there are
@@ -57,8 +57,8 @@ fn excess_bytes(stream: &StreamMaintenanceState) -> i64 {
 /// Whether enough rows or bytes are unsealed to fill a file.
 pub(crate) fn has_full_file(stream: &StreamMaintenanceState) -> bool {
     let enough_rows = stream.settings.target_seal_rows.is_some_and(|rows| {
-        let sealed_end = stream.counters.lake.sealed_end().unwrap_or(0);
-        stream.counters.end_offset.load(Relaxed) - sealed_end >= i64::try_from(rows).unwrap_or(i64::MAX)
+        let sealed_end = stream.shared.lake.sealed_end().unwrap_or(0);
+        stream.shared.end_offset.load(Relaxed) - sealed_end >= i64::try_from(rows).unwrap_or(i64::MAX)
     });
     enough_rows || excess_bytes(stream) >= 0
 }
@@ -74,7 +74,7 @@ pub(crate) fn measure_unsealed(
     } else {
         (0, 0)
     };
-    let counted = stream.counters.frame_bytes_total.load(Relaxed) as i64;
+    let counted = stream.shared.metrics.frame_bytes_total.load(Relaxed) as i64;
     stream.sealed_frame_bytes.store(counted - bytes - rows * FRAME_OVERHEAD_BYTES, Relaxed);
     Ok(())
 }
@@ -133,10 +133,8 @@ async fn seal_one(
     let (context, stream) = (Arc::clone(context), Arc::clone(stream));
     run_blocking(move || {
         let backlog = backlog_bytes(&context, &stream);
-        let _throttle = context
-            .telemetry
-            .get()
-            .map(|telemetry| WriterThrottleGuard::begin(telemetry, &context.throttle_guards, backlog));
+        let _throttle =
+            context.process.get().map(|process| WriterThrottleGuard::begin(process, &context.throttle_guards, backlog));
         // Choose the seal's CPU priority only after acquiring the semaphore permit: with many streams, most of a seal's
         // time is spent waiting for the permit.
         let awaited = awaited_from.is_none_or(|from| Instant::now() >= from);
@@ -170,7 +168,7 @@ async fn check_directory(
 pub(crate) fn backlog_bytes(context: &SharedMaintenanceResources, sealed: &StreamMaintenanceState) -> i64 {
     let streams = context.streams.read().unwrap_or_else(PoisonError::into_inner);
     let due = streams.values().filter(|stream| stream.settings.maintain && excess_bytes(stream) > 0);
-    let counted = due.filter(|stream| stream.id == sealed.id || !stream.counters.lake.is_failing(SEAL_TASK));
+    let counted = due.filter(|stream| stream.id == sealed.id || !stream.shared.lake.is_failing(SEAL_TASK));
     counted.map(|stream| excess_bytes(stream)).sum::<i64>() - BACKLOG_THRESHOLD_BYTES
 }
 
@@ -188,18 +186,18 @@ pub(crate) fn seal_priority(backlog: i64, awaited: bool) -> ThrottlePriority {
 /// shared core gets less CPU than publishers. The backlog is reset when the last guard drops, so failing seals throttle
 /// nothing.
 pub(crate) struct WriterThrottleGuard<'s> {
-    telemetry: &'s BrokerTelemetry,
+    process: &'s ProcessState,
     /// Number of running seals that throttle the writer. Locked while the seal backlog is updated, so a finishing seal
     /// cannot reset the value that a new one has set.
     count: &'s Mutex<usize>,
 }
 
 impl<'s> WriterThrottleGuard<'s> {
-    pub(crate) fn begin(telemetry: &'s BrokerTelemetry, count: &'s Mutex<usize>, backlog: i64) -> Self {
+    pub(crate) fn begin(process: &'s ProcessState, count: &'s Mutex<usize>, backlog: i64) -> Self {
         let mut seals = count.lock().unwrap_or_else(PoisonError::into_inner);
         *seals += 1;
-        telemetry.writer.seal_backlog_bytes.store(backlog.max(0), Relaxed);
-        Self { telemetry, count }
+        process.load.seal_backlog_bytes.store(backlog.max(0), Relaxed);
+        Self { process, count }
     }
 }
 
@@ -208,7 +206,7 @@ impl Drop for WriterThrottleGuard<'_> {
         let mut seals = self.count.lock().unwrap_or_else(PoisonError::into_inner);
         *seals -= 1;
         if *seals == 0 {
-            self.telemetry.writer.seal_backlog_bytes.store(0, Relaxed);
+            self.process.load.seal_backlog_bytes.store(0, Relaxed);
         }
     }
 }
@@ -236,7 +234,7 @@ fn seal(
     let guard = stream.seal_lock.lock().unwrap_or_else(PoisonError::into_inner);
     // Read the stream's byte counter before reading the journal, so that every row it counts is already committed and
     // visible to this seal.
-    let counted_bytes = stream.counters.frame_bytes_total.load(Relaxed) as i64;
+    let counted_bytes = stream.shared.metrics.frame_bytes_total.load(Relaxed) as i64;
     if let Err(error) = delete_failed_seals(context, stream, &guard) {
         tracing::warn!(
             stream = stream.name,
@@ -286,8 +284,8 @@ fn seal(
     } else {
         stream.sealed_frame_bytes.store(counted_bytes, Relaxed);
     }
-    stream.counters.lake.sealed_rows_total.fetch_add(rows, Relaxed);
-    stream.counters.lake.update(&view_metrics(&view));
+    stream.shared.metrics.sealed_rows_total.fetch_add(rows, Relaxed);
+    stream.shared.lake.update(&view_metrics(&view));
     context.evict_journal(stream, &view);
     stream.record_activity();
     Ok(Some(SealedFileSummary { rows, full: read.full }))

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use streamcast_journal::JobSender;
-use streamcast_sys::BrokerTelemetry;
+use streamcast_sys::ProcessState;
 use tokio::task::JoinHandle;
 
 use super::TableMaintenanceService;
@@ -22,10 +22,10 @@ pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl TableMaintenanceService {
     /// Starts the background tasks of all registered streams. `jobs` is used to ask the writer to evict sealed rows.
-    pub fn start(&self, jobs: JobSender, telemetry: Arc<BrokerTelemetry>) {
-        // If maintenance is started twice, keep the telemetry and the channel to the journal writer from the first
+    pub fn start(&self, jobs: JobSender, process: Arc<ProcessState>) {
+        // If maintenance is started twice, keep the process state and the channel to the journal writer from the first
         // call.
-        let _ = self.context.telemetry.set(telemetry);
+        let _ = self.context.process.set(process);
         let _ = self.context.jobs.set(jobs);
         self.context.housekeeping();
         for stream in self.context.all_streams() {
@@ -55,7 +55,7 @@ impl TableMaintenanceService {
         } else {
             vec![tasks::start_purging(&self.context, stream, &stop)]
         };
-        if stream.counters.lake.published_end() < stream.counters.lake.sealed_end() {
+        if stream.shared.lake.published_end() < stream.shared.lake.sealed_end() {
             stream.record_activity();
         }
         self.tasks().entry(stream.id).or_default().extend(started);

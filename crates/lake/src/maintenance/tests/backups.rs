@@ -16,7 +16,7 @@ fn backup_retries_when_listed_files_are_replaced() {
     let mut env = fixture_with(&root, &[], None, false, no_snapshot_retention());
     env.flush();
     let sink = Box::new(CountingSink(unbounded().0));
-    let writer = env.journal.start(sink, Arc::new(BrokerTelemetry::new(1)), None).expect("starts");
+    let writer = env.journal.start(sink, Arc::new(ProcessState::new(1)), None).expect("starts");
     let mut files_written = 0;
     let mut replace_files = |_: &_| {
         files_written += 1;

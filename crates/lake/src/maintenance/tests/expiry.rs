@@ -168,8 +168,8 @@ fn stream_status_reports_failing_retention() {
     let kept = std::fs::read(&hint).expect("read");
     std::fs::remove_file(&hint).and_then(|()| std::fs::create_dir(&hint)).expect("corrupt");
     env.lake.block_on(cleanup::apply_retention(&context, &stream));
-    assert!(stream.counters.lake.last_error().is_some_and(|(_, error)| error.starts_with("retention: ")));
+    assert!(stream.shared.lake.last_error().is_some_and(|(_, error)| error.starts_with("retention: ")));
     std::fs::remove_dir(&hint).and_then(|()| std::fs::write(&hint, kept)).expect("repaired");
     env.lake.block_on(cleanup::apply_retention(&context, &stream));
-    assert_eq!(stream.counters.lake.last_error(), None);
+    assert_eq!(stream.shared.lake.last_error(), None);
 }

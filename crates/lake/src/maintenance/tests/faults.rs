@@ -136,7 +136,7 @@ fn compaction_skips_corrupt_or_missing_file() {
         env.lake.compact("t").expect_err("it cannot be read");
         env.lake.compact("t").expect("the others can");
         assert_eq!(files().iter().map(|file| file.start).collect::<Vec<_>>(), [1, 401, 501]);
-        let (_, message) = env.lake.stream_state("t").counters.lake.last_error().expect("the error is still reported");
+        let (_, message) = env.lake.stream_state("t").shared.lake.last_error().expect("the error is still reported");
         assert!(message.contains("401-501-"), "{message}");
     }
 }
@@ -156,7 +156,7 @@ fn missing_files_are_excluded_together_and_retried_later() {
     gone.iter().try_for_each(|path| std::fs::rename(path.with_extension("away"), path)).expect("restored");
     state.unreadable().until = Some(std::time::Instant::now());
     env.lake.compact("t").expect("merged");
-    assert_eq!((files().len(), state.counters.lake.last_error()), (1, None));
+    assert_eq!((files().len(), state.shared.lake.last_error()), (1, None));
 }
 
 #[test]

@@ -48,7 +48,7 @@ fn undeletable_file_does_not_block_the_trash() {
     assert!(env.lake.clean("t").expect_err("the deletion fails").to_string().contains("stuck.parquet"));
     // The stream's status reports the error until the file is deleted.
     let reported =
-        || env.lake.stream_state("t").counters.lake.last_error().map(|(_, error)| error.contains("stuck.parquet"));
+        || env.lake.stream_state("t").shared.lake.last_error().map(|(_, error)| error.contains("stuck.parquet"));
     context.catalog.add_to_trash(&trash(&other), 1).expect("recorded");
     env.lake.clean("t").expect("cleaned");
     assert_eq!(reported(), Some(true));
@@ -149,9 +149,9 @@ fn backlog_excludes_other_streams_with_failing_seals() {
     add_second_stream(&mut env, None);
     let (context, streams) = (env.lake.context(), ["t", "u"].map(|name| env.lake.stream_state(name)));
     let is_overdue = || streams.each_ref().map(|sealed| sealing::backlog_bytes(&context, sealed) > 0);
-    streams[0].counters.frame_bytes_total.fetch_add(2 << 30, Relaxed);
+    streams[0].shared.metrics.frame_bytes_total.fetch_add(2 << 30, Relaxed);
     assert_eq!(is_overdue(), [true, true]);
-    streams[0].counters.lake.record_failure(tasks::SEAL_TASK, "its volume is unmounted".to_owned());
+    streams[0].shared.lake.record_failure(tasks::SEAL_TASK, "its volume is unmounted".to_owned());
     assert_eq!(is_overdue(), [true, false], "its own next seal has to catch up");
 }
 
@@ -226,7 +226,7 @@ fn awaited_flush_excludes_later_rows() {
     append(dir.path(), &[], 1..1_001);
     let env = fixture(dir.path(), &[], None, false);
     let (context, state) = (env.lake.context(), env.lake.stream_state("t"));
-    state.counters.end_offset.store(151, Relaxed);
+    state.shared.end_offset.store(151, Relaxed);
     let until = tokio::time::Instant::now() + Duration::from_secs(60);
     env.lake.block_on(publish_wait::wait_until_published(context, state, 251, until)).expect("in the table");
     assert_eq!(env.lake.view("t").expect("present").published_end, 301);

@@ -41,8 +41,8 @@ fn streams_beyond_the_flush_budget_take_turns() {
     let mut streams: Vec<_> = (0..5).map(|n| add_stream(&mut env, &format!("s{n}"), None, &shared)).collect();
     streams.push(add_stream(&mut env, "own", None, &MaintenanceSettings { flush_every: Some(MINUTE / 2), ..shared }));
     for (stream, sent_us) in streams.iter().zip(1..) {
-        stream.counters.end_offset.fetch_add(1, SeqCst);
-        stream.counters.last_send_us.store(sent_us, SeqCst);
+        stream.shared.end_offset.fetch_add(1, SeqCst);
+        stream.shared.last_send_us.store(sent_us, SeqCst);
     }
     let (context, mut scheduler) = (env.lake.context(), SealScheduler::default());
     let mut flushed_at = |seconds| {
@@ -52,7 +52,7 @@ fn streams_beyond_the_flush_budget_take_turns() {
     };
     let flushed = [1, 29, 30, 60, 61, 120, 180].map(&mut flushed_at);
     assert_eq!(flushed, ["", "", "own", "s0 s1 own", "", "s2 s3 own", "s0 s4 own"]);
-    assert_eq!(streams[4].counters.lake.unpublished_since_us.load(SeqCst), 5, "waiting rows count as lag");
+    assert_eq!(streams[4].shared.lake.unpublished_since_us.load(SeqCst), 5, "waiting rows count as lag");
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn blocked_tasks_of_other_streams_do_not_stop_publishing() {
     let (context, stream, (_stop, stopped)) = (env.lake.context(), env.lake.stream_state("t"), watch::channel(false));
     tasks::start(&context, &stream, &stopped);
     SealScheduler::default().scan(&context, UNIX_EPOCH);
-    wait_until(|| stream.counters.lake.published_end() == Some(101));
+    wait_until(|| stream.shared.lake.published_end() == Some(101));
 }
 
 #[test]

@@ -67,7 +67,7 @@ impl HttpBatchApiBackend {
             frontier,
             max_replay: None,
         };
-        let resolved = self.seek.log(stream.journal_id, &stream.served.counters).resolve(range).await;
+        let resolved = self.seek.log(stream.journal_id, &stream.served.shared).resolve(range).await;
         let resolved = resolved.map_err(|error| self.seek_failed(stream, error))?;
         let mut end = resolved.end;
         if resolved.snapshot.is_some() {
@@ -94,7 +94,7 @@ impl HttpBatchApiBackend {
         request: &ReadRequest,
     ) -> Result<Option<i64>, BatchApiError> {
         let Some(bound) = &request.bound else { return Ok(None) };
-        let log = self.seek.log(stream.journal_id, &stream.served.counters);
+        let log = self.seek.log(stream.journal_id, &stream.served.shared);
         if let Some(until_us) = bound.until_us.filter(|at| bound.end.get().is_none() && log.may_have_reached(*at)) {
             let end = log.wait_for_end(until_us).await.map_err(|error| self.seek_failed(stream, error))?;
             bound.end.get_or_init(|| end);

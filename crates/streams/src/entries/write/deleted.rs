@@ -69,7 +69,7 @@ impl HttpBatchApiBackend {
 
     /// Removes all storage of a deleted stream, retrying until that succeeds.
     async fn purge_deleted(self: Arc<Self>, deleted: DeletedStream) {
-        let _vital = self.telemetry.panic_monitor.guard("the deleted-stream purge task");
+        let _vital = self.process.panic_monitor.guard("the deleted-stream purge task");
         while let Err(error) = self.try_purge_deleted(&deleted).await {
             tracing::warn!(%error, stream = deleted.name, "cannot purge deleted stream, will retry");
             tokio::time::sleep(RETRY_INTERVAL).await;

@@ -18,7 +18,7 @@ const TIME_SLICE: Duration = Duration::from_millis(50);
 impl HttpBatchApiBackend {
     /// Answers the writer's validation requests, forever. Spawn this once on the HTTP runtime.
     pub async fn validate_frames(self: Arc<Self>) {
-        let _vital = self.telemetry.panic_monitor.guard("the frame validation task");
+        let _vital = self.process.panic_monitor.guard("the frame validation task");
         let Some(mut requests) = self.waiters.take_validation_requests() else { return };
         while let Some(request) = requests.recv().await {
             tokio::spawn(Arc::clone(&self).answer_validation(request));

@@ -339,7 +339,7 @@ impl HttpBatchApiBackend {
         let (token, outcome) = self.waiters.register();
         let append = AppendRequest {
             stream: stream.journal_id,
-            generation: stream.served.counters.generation,
+            generation: stream.served.shared.generation,
             token,
             claim: None,
             first_seq: None,
@@ -353,8 +353,8 @@ impl HttpBatchApiBackend {
         };
         if self.jobs.send(WriterJob::Append(append)).is_err() {
             self.waiters.unregister(token);
-            stream.served.counters.queued_rows.fetch_sub(count, Relaxed);
-            self.telemetry.writer.queued_bytes.fetch_sub(bytes as i64, Relaxed);
+            stream.served.shared.queued_rows.fetch_sub(count, Relaxed);
+            self.process.load.queued_bytes.fetch_sub(bytes as i64, Relaxed);
             return Err(BatchApiError::unavailable("the broker is shutting down"));
         }
         outcome.await.map_err(|_| BatchApiError::unavailable("the broker is shutting down"))
@@ -366,7 +366,7 @@ impl HttpBatchApiBackend {
         let mut backoff = Duration::from_millis(1);
         loop {
             if self.manager.table().reserve(served, rows, bytes, started.elapsed()) {
-                self.telemetry.writer.queued_bytes.fetch_add(bytes as i64, Relaxed);
+                self.process.load.queued_bytes.fetch_add(bytes as i64, Relaxed);
                 return Ok(());
             }
             if started.elapsed() + backoff > MAX_QUEUE_WAIT {

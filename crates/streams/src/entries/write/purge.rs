@@ -143,7 +143,7 @@ impl HttpBatchApiBackend {
         let Some(wakeup) = self.purges.begin(stream) else { return };
         let service = Arc::clone(self);
         tokio::spawn(async move {
-            let _vital = service.telemetry.panic_monitor.guard("the erasure purge task");
+            let _vital = service.process.panic_monitor.guard("the erasure purge task");
             let mut progress = ErasedRowPurgeProgress {
                 oldest: None,
                 rewritten: i64::MIN,

@@ -5,15 +5,15 @@ use streamcast_sys::RelayCounters;
 use super::{MetricFamilies, total};
 
 impl MetricFamilies {
-    pub(super) fn relay(&mut self, counters: &RelayCounters) {
-        let links = counters.links();
+    pub(super) fn relay(&mut self, upstreams: &UpstreamLinks, counters: &RelayCounters) {
+        let links = upstreams.links();
         let lag = links.iter().map(|link| link.lag()).max().unwrap_or_default();
         let help = "Largest lag behind the origin: the age of a stream's newest row on arrival, or the time without \
                     contact if the stream is stale.";
         self.gauge("streamcast_relay_lag_seconds", help, lag.as_secs_f64());
         self.gauge("streamcast_relay_streams", "Relayed streams; at most 4,096.", links.len() as f64);
         let help = "Relayed streams that are cut off from their origin.";
-        self.gauge("streamcast_relay_stale_streams", help, counters.stale_streams() as f64);
+        self.gauge("streamcast_relay_stale_streams", help, upstreams.stale_streams() as f64);
         for (name, help, value) in [
             (
                 "streamcast_relay_subscriptions_total",

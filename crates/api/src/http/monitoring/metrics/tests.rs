@@ -4,17 +4,17 @@ use std::sync::Arc;
 
 use super::*;
 
-fn rendered(telemetry: &BrokerTelemetry) -> String {
-    render(telemetry, true, Vec::new()).expect("text")
+fn rendered(process: &ProcessState) -> String {
+    render(process, true, Vec::new()).expect("text")
 }
 
 #[test]
 fn counters_carry_shard_and_cause() {
-    let telemetry = BrokerTelemetry::new(2);
-    telemetry.shards[1].connections.store(7, Relaxed);
-    telemetry.shards[1].closed_total[WebSocketCloseCause::TooSlow as usize].store(3, Relaxed);
-    telemetry.shards[0].core_plus_one.store(5, Relaxed);
-    let text = rendered(&telemetry);
+    let process = ProcessState::new(2);
+    process.metrics.shards[1].connections.store(7, Relaxed);
+    process.metrics.shards[1].closed_total[WebSocketCloseCause::TooSlow as usize].store(3, Relaxed);
+    process.metrics.shards[0].core_plus_one.store(5, Relaxed);
+    let text = rendered(&process);
     for line in [
         r#"streamcast_connections{shard="1"} 7"#,
         r#"streamcast_connections_closed_total{shard="1",cause="too_slow"} 3"#,
@@ -30,13 +30,13 @@ fn counters_carry_shard_and_cause() {
 
 #[test]
 fn histograms_are_cumulative_and_in_seconds() {
-    let telemetry = BrokerTelemetry::new(1);
+    let process = ProcessState::new(1);
     for commit_us in [0, 300, 500, 3_000, u64::MAX >> 1] {
-        telemetry.writer.commit_us.record(commit_us);
+        process.metrics.writer.commit_us.record(commit_us);
     }
-    telemetry.writer.group_rows.record(1);
-    telemetry.writer.group_rows.record(100);
-    let text = rendered(&telemetry);
+    process.metrics.writer.group_rows.record(1);
+    process.metrics.writer.group_rows.record(100);
+    let text = rendered(&process);
     for line in [
         r#"streamcast_commit_seconds_bucket{le="0.000256"} 1"#,
         r#"streamcast_commit_seconds_bucket{le="0.000512"} 3"#,
@@ -55,13 +55,13 @@ fn histograms_are_cumulative_and_in_seconds() {
 
 #[test]
 fn unusual_stream_names_stay_one_well_formed_line_each() {
-    let telemetry = BrokerTelemetry::new(1);
+    let process = ProcessState::new(1);
     for name in ["", "a b/c", "quote\"s", "back\\slash", "two\nlines", "cr\rlf", "é😀", "twice", "twice"] {
-        let stream = StreamCounters::new(name, false, None);
+        let stream = SharedStreamState::new(name, false, None);
         stream.rows_total.store(1, Relaxed);
-        telemetry.add_stream(Arc::new(stream));
+        process.add_stream(Arc::new(stream));
     }
-    let text = rendered(&telemetry);
+    let text = rendered(&process);
     let mut rows: Vec<&str> = text.lines().filter(|line| line.starts_with("streamcast_stream_rows_total{")).collect();
     rows.sort_unstable();
     let expected = [

@@ -1,29 +1,19 @@
-//! State of a relay, for metrics and readiness.
+//! Health of a relay's upstream subscriptions.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-/// Metrics of a relay. All zero on a broker that has a journal.
+/// The upstream subscriptions of a relay. A broker that has a journal has none.
 #[derive(Debug, Default)]
-pub struct RelayCounters {
-    /// Upstream subscriptions that were opened or resumed.
-    pub subscriptions_total: AtomicU64,
-    /// Upstream subscriptions that could not be resumed, so that the stream's subscribers were closed.
-    pub resets_total: AtomicU64,
-    /// Upstream connections that were opened for replays, ranges and snapshots.
-    pub fetches_total: AtomicU64,
-    /// Rows that were fetched for replays and snapshots.
-    pub fetched_rows_total: AtomicU64,
-    /// Requests that were refused because too many streams are relayed.
-    pub refused_streams_total: AtomicU64,
+pub struct UpstreamLinks {
     /// Whether no stream is relayed yet, and the upstream servers are not known to be ready.
     pub is_upstream_unready: AtomicBool,
     links: Mutex<Vec<Weak<UpstreamLinkStatus>>>,
 }
 
-impl RelayCounters {
+impl UpstreamLinks {
     /// Includes `link` in the metrics and the readiness until it is dropped.
     pub fn add_link(&self, link: &Arc<UpstreamLinkStatus>) {
         self.lock_links().push(Arc::downgrade(link));
@@ -118,16 +108,16 @@ mod tests {
 
     #[test]
     fn silence_of_the_upstream_counts() {
-        let (counters, hour) = (RelayCounters::default(), Duration::from_secs(3_600));
+        let (links, hour) = (UpstreamLinks::default(), Duration::from_secs(3_600));
         let link = Arc::new(UpstreamLinkStatus::new(hour));
-        counters.add_link(&link);
-        assert_eq!(counters.stale_streams(), 1);
+        links.add_link(&link);
+        assert_eq!(links.stale_streams(), 1);
         link.record_contact(0);
         link.row_delay_us.store(7, Relaxed);
-        assert_eq!((counters.stale_streams(), link.lag()), (0, Duration::from_micros(7)));
+        assert_eq!((links.stale_streams(), link.lag()), (0, Duration::from_micros(7)));
         link.record_contact(2 * hour.as_micros() as u64);
         assert!(link.is_stale() && link.lag() >= 2 * hour);
         drop(link);
-        assert_eq!(counters.stale_streams(), 0);
+        assert_eq!(links.stale_streams(), 0);
     }
 }
