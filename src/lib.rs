@@ -38,8 +38,6 @@ mod cli;
 mod demo;
 mod logging;
 
-use streamcast_config as config;
-
 pub use broker::{
     Broker, BrokerBuilder, BrokerError, BrokerHandle, NodeError, Received, RetentionLimits, StartAt, StreamError,
     StreamHandle, StreamStats, Subscription, UpgradeError, block_on,

@@ -11,9 +11,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use streamcast_config::DiskConfig;
 use streamcast_sys::{DiskSpace, ProcessState, SharedStreamState, grow_disk_reserve, should_log_blocker};
-
-use crate::config::DiskConfig;
 
 /// Fastest loss of free space that the sampling interval is chosen for, in bytes per second.
 const MAX_FILL_BYTES_PER_S: f64 = 2e9;
@@ -116,7 +115,7 @@ impl SpaceCharges {
     fn update(&mut self, streams: &[Arc<SharedStreamState>], headroom: u64, low_bytes: u64) -> bool {
         self.peak_bytes = self.peak_bytes.max(headroom).min(low_bytes);
         let account = |stream: &Arc<SharedStreamState>| {
-            let committed_bytes = stream.frame_bytes_total.load(Relaxed);
+            let committed_bytes = stream.metrics.frame_bytes_total.load(Relaxed);
             let before = self.accounts.get(&stream.generation);
             let (charged_to, charge) = before.map_or((0, 0.0), |it| (it.committed_bytes, it.charge_bytes));
             SpaceAccount { committed_bytes, charge_bytes: charge + committed_bytes.saturating_sub(charged_to) as f64 }

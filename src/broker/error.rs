@@ -6,13 +6,12 @@ use std::path::PathBuf;
 
 use streamcast_api::HttpServerError;
 use streamcast_auth::AuthError;
+use streamcast_config::{ConfigKey, ConfigValueError};
 use streamcast_journal::JournalError;
 use streamcast_lake::{BackupError, LifecycleError, MaintenanceError, MetadataError};
 use streamcast_shards::{IoUringProbeError, ListenError};
 use streamcast_streams::{ServiceError, StreamRegistryError};
 use streamcast_sys::{CpuAssignmentError, TlsConfigError};
-
-use crate::config::{ConfigKey, ConfigValueError};
 
 /// An error while starting, running or stopping a broker.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use streamcast_auth::AuthError;
+use streamcast_config::{BrokerConfig, ConfigKey, ConfigValueError};
 use streamcast_journal::JournalError;
 use streamcast_lake::{MetadataError, file_uri_to_path};
 use streamcast_shards::ListenError;
@@ -10,7 +11,6 @@ use streamcast_streams::ServiceError;
 use streamcast_sys::{CpuAssignmentError, PinnedThreadKind, TlsConfigError};
 
 use super::error::BrokerError;
-use crate::config::{BrokerConfig, ConfigKey, ConfigValueError};
 
 impl BrokerError {
     /// Finds the key of `config` that caused this broker error, so that the CLI can point at its line in the

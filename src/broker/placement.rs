@@ -5,10 +5,9 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use streamcast_api::{RequestRouter, Route, RoutedRequest, Upstream};
+use streamcast_config::{BrokerConfig, ReplicationConfig};
 use streamcast_session::ForeignStreamCheck;
 use tokio::sync::watch;
-
-use crate::config::{BrokerConfig, ReplicationConfig};
 
 /// Routes the streams of other groups, and leaves every other request to the router of this node's group.
 struct GroupRouter {

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
+use streamcast_config::{BrokerConfig, ConfigKey, ConfigValueError, StreamConfig};
 use streamcast_lake::{check_directory_unused, check_new_stream_location, default_table_prefix, file_uri_to_path};
 use streamcast_proto::{Schema, is_s3_uri, schema_warnings};
 use streamcast_shards::{ListenError, bind_listeners};
@@ -13,7 +14,6 @@ use super::error::{BrokerError, UnusableSettingError};
 use super::host::directories;
 use super::relay::UpstreamGroup;
 use super::security;
-use crate::config::{BrokerConfig, ConfigKey, ConfigValueError, StreamConfig};
 
 /// Validates the policy, keys, certificates, directories and stream schemas that `config` names, without changing
 /// anything.

@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, TcpStream};
 
 use streamcast_auth::{AuthPolicyPaths, Authenticator, CrossSiteRules};
+use streamcast_config::{BrokerConfig, KernelTlsMode};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_replication::read_or_create_secret;
 use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, RustlsRecordLayer, TlsFiles};
@@ -14,7 +15,6 @@ use streamcast_sys::{BackgroundNiceLevel, PanicMonitor, ThreadCpuAssignment};
 use super::credential_watcher::CredentialWatcher;
 use super::error::BrokerError;
 use super::server::enter_background;
-use crate::config::{BrokerConfig, KernelTlsMode};
 
 /// Builds the authenticator for `config`. With a registry but no policy, only the broker's user may use the control API.
 /// Credential-checking threads call `init_thread` when they start.

@@ -33,8 +33,8 @@ use streamcast_seek::SeekService;
 use streamcast_session::{ReloadableTlsConfig, SessionDependencies, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ListenError, ShardCommand, ShardHandle, ShardInbox, shard_inbox};
 use streamcast_streams::{
-    CommitWaiters, HttpBatchApiBackend, StartupStreams, StreamManager, StreamManagerParts, StreamRegistry,
-    new_registry, recover_registry,
+    CommitWaiters, StartupStreams, StreamManager, StreamManagerParts, StreamRegistry, StreamService, new_registry,
+    recover_registry,
 };
 use streamcast_sys::{
     BackgroundNiceLevel, NodeStatus, ProcessState, ThreadCpuAssignment, Watched, enable_throttle,
@@ -59,7 +59,7 @@ use super::query::broker_sql_service;
 use super::replication::{NodeRouter, ReplicationNode};
 use super::root_watchdog::DataRootWatchdog;
 use super::{placement, security};
-use crate::config::{BrokerConfig, ConfigErrorKind, ConfigKey, ConfigValueError};
+use streamcast_config::{BrokerConfig, ConfigErrorKind, ConfigKey, ConfigValueError};
 
 type ShardThread = JoinHandle<std::io::Result<()>>;
 
@@ -169,7 +169,7 @@ impl RunningBroker {
         });
         failures.report(&streams, &managed);
         let budget_bytes = config.memory.max_http_bytes() as usize;
-        let service = Arc::new(HttpBatchApiBackend::new(Arc::clone(&streams), seek.handle(), recorded, budget_bytes));
+        let service = Arc::new(StreamService::new(Arc::clone(&streams), seek.handle(), recorded, budget_bytes));
         let url = client_url(sockets.addresses[0], certificates.is_some())
             + host.http.path_prefix.as_deref().unwrap_or_default();
         let node = Arc::new(BrokerNodeAdmin {

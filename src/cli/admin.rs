@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use streamcast_api::{ADMIN_SOCKET_FILE, AdminSocketPath};
 use streamcast_client::{AdminOutcome, ClientError, ControlApiClient, HttpStatusError};
+use streamcast_config::{BrokerConfig, load_schema};
 use streamcast_journal::DataRootLock;
 use streamcast_proto::{Schema, TypeErasedDiagnostic};
 use streamcast_streams::{AdminCall, AdminError, AdminErrorKind, AdminRequest, execute_offline};
@@ -21,7 +22,6 @@ use super::error::CliError;
 use super::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use super::options::{ClientTlsArgs, LoggingArgs};
 use super::print::{print_stderr, print_stdout, write_stderr};
-use crate::config::{BrokerConfig, load_schema};
 use crate::logging::printable;
 
 /// Environment variable that supplies the default of `--url`.

@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use streamcast_config::BrokerConfig;
 use streamcast_journal::JOURNAL_FILE;
 use streamcast_sys::may_exist;
 
 use super::error::CliError;
 use super::exit::{CliExitCode, CliResult};
-use crate::config::BrokerConfig;
 
 /// The configuration file that is read if `--config` is not given.
 const DEFAULT_CONFIG_FILE: &str = "streamcast.toml";

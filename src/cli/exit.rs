@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use miette::Diagnostic;
 use streamcast_auth::AuthError;
 use streamcast_client::ClientError;
+use streamcast_config::ConfigError;
 use streamcast_lake::MetadataError;
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_streams::ServiceError;
@@ -13,7 +14,6 @@ use streamcast_streams::ServiceError;
 use super::error::CliError;
 use super::print::print_stderr;
 use crate::broker::BrokerError;
-use crate::config::ConfigError;
 
 /// Exit status of a command. [`EXIT_CODES`] lists the same codes for `--help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

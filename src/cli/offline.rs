@@ -1,5 +1,6 @@
 //! Options and helpers of the commands that need the broker stopped.
 
+use streamcast_config::BrokerConfig;
 use streamcast_lake::{LifecycleError, OfflineDataRoot};
 use streamcast_streams::{check_not_replicated, lifecycle_error, open_data_root};
 
@@ -7,7 +8,6 @@ use super::admin::report_admin_error;
 use super::data_root::{DataRootArgs, ensure_data_root_exists};
 use super::exit::{CliExitCode, CliResult};
 use super::options::LoggingArgs;
-use crate::config::BrokerConfig;
 
 /// Options of the offline commands: data root, configuration file, output format and logging.
 #[derive(Debug, clap::Args)]

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use streamcast_client::{ConnectionOptions, TlsTrustStore};
+use streamcast_config::{self, BrokerConfig, IoBackend, LogLevel, LoggingConfig};
 use streamcast_proto::json;
 
 use super::error::CliError;
 use super::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
-use crate::config::{self, BrokerConfig, IoBackend, LogLevel, LoggingConfig};
 use crate::logging::{LogFormat, init_logging};
 
 /// Options that assign the broker's threads to CPU cores.
@@ -17,14 +17,14 @@ use crate::logging::{LogFormat, init_logging};
 pub(crate) struct CpuCoreArgs {
     /// Cores for the shards and the writer, such as 0-3,6 or all; the writer takes the last [default: up to 8 allowed
     /// cores]
-    #[arg(long, value_name = "LIST", value_parser = config::parse_cores)]
+    #[arg(long, value_name = "LIST", value_parser = streamcast_config::parse_cores)]
     pub cores: Option<String>,
     /// Core for the writer; every core of --cores then runs a shard [default: the last of --cores]
     #[arg(long, value_name = "CORE", value_parser = parse_core_number)]
     pub writer_core: Option<usize>,
     /// Cores for HTTP, replays and maintenance [default: allowed cores outside --cores; else, from four cores on, the
     /// second to last of --cores; else the writer's]
-    #[arg(long, value_name = "LIST", value_parser = config::parse_cores)]
+    #[arg(long, value_name = "LIST", value_parser = streamcast_config::parse_cores)]
     pub background_cores: Option<String>,
 }
 
@@ -32,7 +32,7 @@ pub(crate) struct CpuCoreArgs {
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct LoggingArgs {
     /// Log level: error, warn, info, debug or trace [default: info for serve, otherwise warn]
-    #[arg(long, value_name = "LEVEL", value_parser = config::parse_level)]
+    #[arg(long, value_name = "LEVEL", value_parser = streamcast_config::parse_level)]
     pub log: Option<LogLevel>,
     /// Log format [default: json for serve when not on a terminal, otherwise text]
     #[arg(long, value_name = "FORMAT")]
@@ -69,10 +69,10 @@ pub(crate) struct ConfigOverrideCliArgs {
     #[arg(long, value_name = "DIR")]
     pub root: Option<PathBuf>,
     /// Listen address; port 0 picks a free port [default: 127.0.0.1:8765]
-    #[arg(long, value_name = "ADDRESS:PORT", value_parser = config::parse_listen)]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = streamcast_config::parse_listen)]
     pub listen: Option<SocketAddr>,
     /// Second listen address, which alone serves the control API [default: none]
-    #[arg(long, value_name = "ADDRESS:PORT", value_parser = config::parse_listen)]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = streamcast_config::parse_listen)]
     pub control_listen: Option<SocketAddr>,
     /// Unix socket that serves the same as --listen, without TLS [default: none]
     #[arg(long, value_name = "PATH")]
@@ -81,7 +81,7 @@ pub(crate) struct ConfigOverrideCliArgs {
     #[arg(long)]
     pub insecure: bool,
     /// Web origin whose pages may use the broker, such as `http://localhost:5173`; repeatable [default: none]
-    #[arg(long, value_name = "ORIGIN", value_parser = config::parse_origin)]
+    #[arg(long, value_name = "ORIGIN", value_parser = streamcast_config::parse_origin)]
     pub allow_origin: Vec<String>,
     /// Policy file with principals and grants, reloaded when it changes [default: none]
     #[arg(long, value_name = "FILE")]
@@ -146,7 +146,7 @@ impl ClientTlsArgs {
 
 impl CpuCoreArgs {
     /// Overrides the configured CPU core assignment with the command-line options that were given.
-    pub(crate) fn apply(self, cores: &mut config::CpuAffinityOptions) {
+    pub(crate) fn apply(self, cores: &mut streamcast_config::CpuAffinityOptions) {
         cores.cores = self.cores.or(cores.cores.take());
         cores.writer_core = self.writer_core.or(cores.writer_core);
         cores.background_cores = self.background_cores.or(cores.background_cores.take());
@@ -231,5 +231,8 @@ pub(crate) fn parse_filter(text: &str) -> Result<String, String> {
 }
 
 fn parse_core_number(text: &str) -> Result<usize, String> {
-    text.parse().ok().filter(|core| *core <= config::MAX_CORE).ok_or_else(|| "expected one core number".to_owned())
+    text.parse()
+        .ok()
+        .filter(|core| *core <= streamcast_config::MAX_CORE)
+        .ok_or_else(|| "expected one core number".to_owned())
 }

@@ -1,9 +1,8 @@
 //! Human-readable durations and timestamps.
 
 use chrono::DateTime;
+use streamcast_config::format_size;
 use streamcast_proto::RetentionPolicy;
-
-use crate::config::format_size;
 
 const SECOND_US: i64 = 1_000_000;
 const DAY_S: i64 = 86_400;

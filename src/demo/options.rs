@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use crate::config::{CpuAffinityOptions, LoggingConfig};
+use streamcast_config::{CpuAffinityOptions, LoggingConfig};
 
 /// Lowest allowed trade rate, in rows per second.
 pub(super) const MIN_RATE_ROWS_PER_S: f64 = 1.0;

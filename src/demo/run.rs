@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use streamcast_client::{ClientError, StreamAddress};
+use streamcast_config::BrokerConfig;
 use streamcast_proto::DiagnosticDisplayExt as _;
 use tokio::runtime::Handle;
 
@@ -15,7 +16,6 @@ use super::options::{DemoOptions, MAX_RATE_ROWS_PER_S, MIN_RATE_ROWS_PER_S};
 use super::publisher::{DemoClock, publish};
 use super::root::DemoDataRoot;
 use super::streams::{HOST, TRADES, config};
-use crate::config::BrokerConfig;
 
 /// The address and runtime of the demo's broker, once it is serving.
 pub(crate) struct DemoBrokerHandle {

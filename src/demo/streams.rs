@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use streamcast_config::{BrokerConfig, SlowSubscriberPolicy, StreamConfig, TableMaintenanceConfig};
 
 use super::options::DemoOptions;
-use crate::config::{BrokerConfig, SlowSubscriberPolicy, StreamConfig, TableMaintenanceConfig};
 
 /// Name of the stream of simulated trades.
 pub(crate) const TRADES: &str = "trades";

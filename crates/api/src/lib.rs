@@ -1,11 +1,7 @@
-//! The broker's HTTP server and the services behind it: the batch API, the control API, metrics and the web console.
+//! The broker's HTTP server: the batch, control, admin and SQL APIs, metrics and the web console.
 //!
-//! | Part | Entry point | Implemented by the broker |
-//! |---|---|---|
-//! | HTTP server | [`start_http_server`], [`HttpServerHandle`] | the callbacks in [`HttpSettings`] |
-//! | Batch API (`/v1/streams`) | [`HttpBatchApiBackend`], [`CommitWaiters`] | [`BrokerStreamManager`] |
-//! | Control API (`/control/v1`) | [`StreamRegistry`] | [`StreamLifecycleController`] |
-//! | Admin API (`/v1/admin`) | [`AdminRequest`] | [`AdminService`] |
+//! This crate parses requests, checks credentials, calls `streamcast-streams` and renders the result. Only it knows
+//! HTTP statuses. [`start_http_server`] takes the broker's services in [`HttpSettings`].
 //!
 //! The server runs on one thread with a single-threaded tokio runtime. It does not own the broker's main listener:
 //! shards accept all connections and pass those that speak plain HTTP to [`HttpServerHandle::adopt`]. The routes are
@@ -13,16 +9,9 @@
 //!
 //! # Invariants
 //!
-//! - Calls made from a shard or the writer ([`HttpServerHandle::adopt`], [`CommitWaiters::deliver`]) never wait for
-//!   the HTTP thread. Disk I/O and expensive parsing run on blocking threads, with a limit per kind of work.
+//! - [`HttpServerHandle::adopt`], which shards call, never waits for the HTTP thread. Disk I/O and expensive parsing run
+//!   on blocking threads, with a limit per kind of work.
 //! - A request is authenticated before any stream is looked up.
-//! - Inserts, erasures and control mutations are acknowledged only after they are synced to disk.
-//! - Cursors and entry ids depend only on a stream's UUID and an offset. Their encoding must never change.
-//!
-//! # Dependencies
-//!
-//! This crate may use `streamcast-session`, `-journal`, `-table`, `-auth`, `-shards`, `-proto` and `-sys`. It must not
-//! depend on `streamcast-lake` or the broker, and reaches both only through the traits above.
 //!
 //! # Example
 //!
@@ -67,4 +56,4 @@ pub use http::{
     HttpServerHandle, HttpSettings, HttpUpgradeRequest, RequestRouter, Route, RoutedRequest, UpgradeCallback, Upstream,
     UpstreamTrust, is_reserved_path, start_http_server,
 };
-pub use query::{SqlError, SqlOutput, SqlRequest, SqlService, SqlServiceStats, StreamReadCheck};
+pub use query::{SqlError, SqlErrorKind, SqlOutput, SqlRequest, SqlService, SqlServiceStats, StreamReadCheck};

@@ -85,6 +85,8 @@ impl ArrowRowFormat {
         &self.schema
     }
 
+    /// The columns of the encoded batches.
+    #[must_use]
     pub fn layout(&self) -> &TableLayout {
         &self.layout
     }

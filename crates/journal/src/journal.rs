@@ -324,7 +324,7 @@ pub(super) fn init_row_state(
     let first = eviction::first_stored_offset(connection, record.id)?;
     shared.lake.set_evicted_end(first.unwrap_or(record.end_offset));
     let rows_end = holes::TrailingOffsetHoleCache::default().rows_end(connection, record.id, record.end_offset)?;
-    counters.note_erased_tail(rows_end, record.end_offset);
+    shared.note_erased_tail(rows_end, record.end_offset);
     // If the stream ends with an erasure, its recorded timestamp is that of the erasure and not of a row.
     let sql = format!(
         "SELECT coalesce((SELECT ts_us FROM batches_{} ORDER BY first_offset DESC LIMIT 1),
@@ -332,8 +332,8 @@ pub(super) fn init_row_state(
         record.id
     );
     let ends_with_row = rows_end == record.end_offset;
-    counters.note_stored_row(connection.query_row(&sql, (record.id, ends_with_row), |row| row.get(0))?);
-    counters.set_offset_gaps(holes::gaps(connection, record.id)?);
+    shared.note_stored_row(connection.query_row(&sql, (record.id, ends_with_row), |row| row.get(0))?);
+    shared.set_offset_gaps(holes::gaps(connection, record.id)?);
     shared.gap_end.store(holes::gap_end(connection, record.id)?, std::sync::atomic::Ordering::Relaxed);
     Ok(())
 }

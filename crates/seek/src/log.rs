@@ -2,7 +2,7 @@
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::{Acquire, SeqCst};
+use std::sync::atomic::Ordering::Acquire;
 
 use streamcast_journal::{
     AdminJob, ErasureQuery, RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest, RowPage, WriterJob,

@@ -392,7 +392,7 @@ impl StreamFanoutHub {
         let (frontier, shared) = (self.frontier.unwrap_or(0), &self.stream.shared);
         self.replaying.retain(|id| {
             let Some(ConnectionSession::Subscriber(session)) = engine.session(*id) else { return false };
-            session.replay_offset().inspect(|next| lag = lag.max(counters.rows_between(*next, frontier))).is_some()
+            session.replay_offset().inspect(|next| lag = lag.max(shared.rows_between(*next, frontier))).is_some()
         });
         lag
     }

@@ -213,7 +213,7 @@ impl PubSubSessionHandler {
         let Some(ConnectionSession::Subscriber(subscriber)) = engine.session(id) else { return (None, None) };
         let hub = &self.hubs[subscriber.stream().index as usize];
         if let Some((next, frontier)) = subscriber.replay_offset().zip(hub.frontier) {
-            return (Some(next), Some(hub.stream.counters.rows_between(next, frontier) as u64));
+            return (Some(next), Some(hub.stream.shared.rows_between(next, frontier) as u64));
         }
         let Some(frames) = engine.unsent_frames(id) else { return (None, None) };
         (engine.with_unsent_frame(id, first_offset).flatten().or(hub.frontier), Some(frames as u64))

@@ -52,7 +52,7 @@ impl PubSubSessionHandler {
         for hub in &mut self.hubs {
             let lag = hub.measure_lag(engine);
             if lag > 0 {
-                hub.stream.counters.note_lag(lag);
+                hub.stream.shared.note_lag(lag);
                 worst = worst.max(lag);
             }
         }

@@ -73,7 +73,7 @@ impl PubSubSessionHandler {
         let end_offset = self.hubs[stream.index as usize].frontier;
         let progress = StreamProgress {
             end_offset,
-            rows_end: end_offset.map(|end| stream.counters.rows_end(end)),
+            rows_end: end_offset.map(|end| stream.shared.rows_end(end)),
             log_start: stream.floor,
             schema_start: stream.first_offset_fitting,
             retention_floor: stream.durable().then(|| stream.retention_floor.get()),

@@ -337,7 +337,7 @@ impl PubSubSessionHandler {
         let shared = &session.stream.shared;
         let gap_end = session.stream.retired.is_none().then(|| shared.gap_end.load(Relaxed));
         let reported_end = |end: i64| match start {
-            Some(start) if gap_end != Some(end) => counters.rows_end(end).max(start),
+            Some(start) if gap_end != Some(end) => shared.rows_end(end).max(start),
             _ => end,
         };
         let projection = session.selector.output.projection();

@@ -4,13 +4,14 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use streamcast_columnar::ColumnarError;
 use streamcast_config::{ConfigKey, ConfigValueError};
 use streamcast_journal::JournalError;
 use streamcast_lake::{LifecycleError, MaintenanceError, MetadataError};
 use streamcast_proto::SchemaError;
-use streamcast_table::{ParquetCodecError, TableError};
+use streamcast_table::TableError;
 
-use crate::entries::error::BatchApiError;
+use crate::entries::error::RequestError;
 use crate::operations::error::RejectedOperation;
 use crate::registry::error::StreamRegistryError;
 
@@ -75,7 +76,7 @@ pub enum ServiceError {
         /// Name of the stream whose schema or sort order cannot be mapped to Parquet.
         name: String,
         /// The reason that the schema or sort order cannot be mapped to Parquet.
-        source: ParquetCodecError,
+        source: ColumnarError,
     },
     /// Error: a stream's key does not fit its schema.
     #[error("stream {name:?}: {source}")]
@@ -215,7 +216,7 @@ pub enum ServiceError {
     /// The operation's rows or validator were refused, or could not be stored.
     #[error(transparent)]
     #[diagnostic(transparent)]
-    Entries(#[from] BatchApiError),
+    Entries(#[from] RequestError),
     /// Error: the operating system refused to spawn a thread.
     #[error("cannot spawn a thread: {0}")]
     #[diagnostic(code(thread_limit), help("Raise the process limit (`ulimit -u`, TasksMax=, docker --pids-limit)."))]

@@ -1,4 +1,20 @@
 //! The stream service: every operation on a stream, whatever the transport.
+//!
+//! The HTTP APIs, the command line, the configuration and the embedding API translate their requests into calls of
+//! this crate, and its results and errors into their own. It depends on no HTTP library.
+//!
+//! | Part | Entry point | Purpose |
+//! |---|---|---|
+//! | `operations` | [`AdminRequest`], [`AdminCall`] | One file per change to a stream: create, alter, migrate, delete |
+//! | `entries` | [`StreamService`], [`DurableStream`] | Inserts, reads, erasures and validators |
+//! | `manager` | [`StreamManager`] | Starts, pauses and stops streams, and holds the lock of each name |
+//! | `registry` | [`StreamRegistry`] | Declarations of the control API, and their reconciliation |
+//!
+//! # Invariants
+//!
+//! - A change to a stream holds the lock of its name from its checks to its last write.
+//! - Inserts, erasures and changes are acknowledged only after they are synced to disk.
+//! - Cursors and entry ids depend only on a stream's UUID and an offset. Their encoding must never change.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "the rules in clippy.toml are for production code"))]
 
@@ -10,7 +26,7 @@ mod registry;
 
 pub use entries::blocking::try_spawn_blocking;
 pub use entries::body::parse_json_object;
-pub use entries::error::{BatchApiError, ErrorKind};
+pub use entries::error::{ErrorKind, RequestError};
 pub use entries::followers::{FollowerConnection, FollowerRegistration, FollowerRegistry};
 pub use entries::limits::{
     DEFAULT_PAGE_ROWS, MAX_BODY_BYTES, MAX_LISTED, MAX_PAGE_ROWS, MAX_POLL_WAIT, MAX_QUEUE_WAIT, VALIDATOR_STACK_BYTES,
@@ -25,7 +41,7 @@ pub use entries::read::follow::StreamingRead;
 pub use entries::read::page::{PageOfRows, ROW_OVERHEAD_BYTES, ReadRequest};
 pub use entries::read::projection::ReadProjection;
 pub use entries::read::range::ReadBound;
-pub use entries::service::{BatchApiStreamHandle, HttpBatchApiBackend, OperationPool, VersionedRowValidator};
+pub use entries::service::{DurableStream, OperationPool, StreamService, VersionedRowValidator};
 pub use entries::time::rfc3339_millis;
 pub use entries::token::CursorCodec;
 pub use entries::waiters::{CommitEvent, CommitWaiters, HTTP_SHARD_ID};

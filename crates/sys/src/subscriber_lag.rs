@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn skipped_offsets_are_not_lag() {
         let shared = SharedStreamState::new("s", true, Some(1));
-        counters.set_offset_gaps(vec![10..1_000, 1_005..2_000]);
-        assert_eq!([1, 10, 500, 1_003, 2_002].map(|from| counters.rows_between(from, 2_002)), [16, 7, 7, 4, 0]);
+        shared.set_offset_gaps(vec![10..1_000, 1_005..2_000]);
+        assert_eq!([1, 10, 500, 1_003, 2_002].map(|from| shared.rows_between(from, 2_002)), [16, 7, 7, 4, 0]);
     }
 }

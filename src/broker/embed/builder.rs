@@ -9,6 +9,7 @@ use std::thread::JoinHandle;
 
 use streamcast_api::axum::Router;
 use streamcast_api::{Authorization, HostAuthorization, HostHttpSettings, is_reserved_path};
+use streamcast_config::{BrokerConfig, ConfigError, ConfigErrorKind, ConfigKey, ConfigValueError, StreamConfig};
 use streamcast_proto::{DiagnosticDisplayExt as _, is_internal_stream};
 use streamcast_streams::ServiceError;
 use tokio::sync::{oneshot, watch};
@@ -19,7 +20,6 @@ use crate::broker::error::BrokerError;
 use crate::broker::host::sockets::RetainedListeners;
 use crate::broker::server::RunningBroker;
 use crate::broker::upgrade::UpgradeControl;
-use crate::config::{BrokerConfig, ConfigError, ConfigErrorKind, ConfigKey, ConfigValueError, StreamConfig};
 
 /// Stack size of the thread that starts the broker: that of a main thread, on which the binary starts it.
 const STACK_BYTES: usize = 8 << 20;

@@ -8,12 +8,13 @@ use std::time::Duration;
 use futures_util::{FutureExt as _, TryStreamExt as _};
 use serde::de::DeserializeOwned;
 use streamcast_api::{NodeAdmin, SqlError, SqlRequest, SqlService};
+use streamcast_config::StreamConfig;
 use streamcast_journal::JobSender;
 use streamcast_proto::{is_internal_stream, json};
 use streamcast_session::{ServedStream, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_streams::{
-    CommitWaiters, CreateStreamArgs, HttpBatchApiBackend, RestoreStreamArgs, ServiceError, check_request,
+    CommitWaiters, CreateStreamArgs, RestoreStreamArgs, ServiceError, StreamService, check_request,
 };
 use streamcast_sys::ProcessState;
 use tokio::runtime::Handle;
@@ -21,7 +22,6 @@ use tokio::task::JoinHandle;
 
 use super::error::StreamError;
 use super::stream::StreamHandle;
-use crate::config::StreamConfig;
 
 /// Maximum wait for a stream that is paused, for example by a migration.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,7 +29,7 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The services that keep the data root open. Only the broker's own threads hold them, so that a handle neither keeps
 /// files open after a shutdown nor drops a Tokio runtime in the caller's async code.
 pub(crate) struct BrokerServices {
-    pub streams: Arc<HttpBatchApiBackend>,
+    pub streams: Arc<StreamService>,
     pub node: Arc<dyn NodeAdmin>,
     pub sql: Option<Arc<dyn SqlService>>,
     /// Serializes changes of the declared streams.
@@ -37,11 +37,7 @@ pub(crate) struct BrokerServices {
 }
 
 impl BrokerServices {
-    pub(crate) fn new(
-        streams: Arc<HttpBatchApiBackend>,
-        node: Arc<dyn NodeAdmin>,
-        sql: Option<Arc<dyn SqlService>>,
-    ) -> Self {
+    pub(crate) fn new(streams: Arc<StreamService>, node: Arc<dyn NodeAdmin>, sql: Option<Arc<dyn SqlService>>) -> Self {
         Self { streams, node, sql, declaring: Mutex::default() }
     }
 }

@@ -8,7 +8,7 @@ use streamcast_columnar::{IngestOptions, TableLayout};
 use streamcast_lake::LifecycleError;
 use streamcast_proto::{RetentionUpdate, Schema};
 use streamcast_streams::{
-    AlterArgs, HttpBatchApiBackend, MigrateArgs, ServiceError, StreamRef, check_ndjson_rows, lifecycle_error,
+    AlterArgs, MigrateArgs, ServiceError, StreamRef, StreamService, check_ndjson_rows, lifecycle_error,
 };
 use streamcast_table::{BulkLoadFileReader, InputFile};
 
@@ -37,7 +37,7 @@ impl StreamHandle {
     /// [`StreamError::Operation`] if the schema is invalid, changes the type of a column, or lacks one that the key or
     /// the validator uses. It also fails if it drops a recently added column and changes something else.
     pub async fn migrate(&self, schema: serde_json::Value, sort_by: Option<Vec<String>>) -> Result<bool, StreamError> {
-        let migrate = move |service: &Arc<HttpBatchApiBackend>, stream: StreamRef<'_>| {
+        let migrate = move |service: &Arc<StreamService>, stream: StreamRef<'_>| {
             let args = MigrateArgs { stream: stream.name.to_owned(), schema, sort_by, ..MigrateArgs::default() };
             service.migrate(&args, stream.stream_id)
         };
@@ -111,7 +111,7 @@ impl StreamHandle {
 
     async fn run<T: Send + 'static>(
         &self,
-        operation: impl FnOnce(&Arc<HttpBatchApiBackend>, StreamRef<'_>) -> Result<T, ServiceError> + Send + 'static,
+        operation: impl FnOnce(&Arc<StreamService>, StreamRef<'_>) -> Result<T, ServiceError> + Send + 'static,
     ) -> Result<T, StreamError> {
         let stream_id = self.durable_id()?;
         let name = self.served().await?.name.clone();

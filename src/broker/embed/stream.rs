@@ -90,7 +90,7 @@ impl StreamHandle {
             rows: shared.metrics.rows_total.load(Relaxed),
             subscribers: count(shared.subscribers.load(Relaxed)),
             publishers: count(shared.publishers.load(Relaxed)),
-            last_send: counters.last_row_us().map(|us| SystemTime::UNIX_EPOCH + Duration::from_micros(count(us))),
+            last_send: shared.last_row_us().map(|us| SystemTime::UNIX_EPOCH + Duration::from_micros(count(us))),
         }
     }
 

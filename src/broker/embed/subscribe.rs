@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use streamcast_proto::{RowBatch, json};
 use streamcast_session::{LiveRowTap, SessionInboxMessage};
 use streamcast_shards::ShardCommand;
-use streamcast_streams::{BatchApiError, ErrorKind};
+use streamcast_streams::{ErrorKind, RequestError};
 use tokio::sync::mpsc;
 
 use super::blocking::block_on;
@@ -174,7 +174,7 @@ impl StreamHandle {
     }
 }
 
-fn read_error(error: BatchApiError, from: Option<i64>) -> StreamError {
+fn read_error(error: RequestError, from: Option<i64>) -> StreamError {
     match error.code {
         "cursor_expired" | "invalid_cursor" => StreamError::OffsetOutOfRange {
             offset: from.unwrap_or(0) as u64,

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, Mode, PROC_SUPER_MAGIC, access, statfs};
 use rustix::process::umask;
+use streamcast_config::{BrokerConfig, ConfigKey, ConfigValueError};
 use streamcast_lake::file_uri_to_path;
 use streamcast_streams::{OPEN_PROBE_TIMEOUT, check_responsive};
 
 use crate::broker::error::{BrokerError, UnusableSettingError};
-use crate::config::{BrokerConfig, ConfigKey, ConfigValueError};
 
 /// `f_type` of sysfs in statfs(2).
 const SYSFS_MAGIC: rustix::fs::FsWord = 0x6265_6572;

@@ -4,11 +4,11 @@ use std::sync::RwLock;
 use std::thread;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use streamcast_config::BrokerConfig;
 use streamcast_shards::ConnectionLimit;
 use streamcast_sys::ThreadCpuAssignment;
 
 use crate::broker::error::BrokerError;
-use crate::config::BrokerConfig;
 
 /// Lowest `RLIMIT_MEMLOCK` with which a glommio executor starts, however little it locks.
 const MIN_LOCKED_BYTES: u64 = 512 << 10;

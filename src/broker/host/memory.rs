@@ -1,9 +1,9 @@
 //! Memory limits derived from the cgroup, and glibc malloc arena tuning.
 
+use streamcast_config::MemoryConfig;
 use streamcast_sys::{SharedMemoryBudget, allowed_cores};
 
 use super::limits;
-use crate::config::MemoryConfig;
 
 /// Address space that glibc reserves per malloc arena, however little is used.
 const ARENA_BYTES: u64 = 64 << 20;

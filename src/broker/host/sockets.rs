@@ -6,13 +6,13 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
+use streamcast_config::BrokerConfig;
 use streamcast_shards::{BoundListeners, ListenError, bind_listeners, inherited_listeners};
 
 use super::unix_socket::UnixSocketListener;
 use crate::broker::error::BrokerError;
 use crate::broker::preflight::addresses_conflict;
 use crate::broker::security;
-use crate::config::BrokerConfig;
 
 /// Roles of the listeners in the handover list of an upgrade.
 const BOUND_ROLE: &str = "listener";

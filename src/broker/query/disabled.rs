@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use streamcast_api::{SqlError, SqlService};
+use streamcast_config::BrokerConfig;
 use streamcast_streams::StreamManager;
 use streamcast_sys::ThreadCpuAssignment;
-
-use crate::config::BrokerConfig;
 
 pub(crate) fn broker_sql_service(_: &Arc<StreamManager>, _: &ThreadCpuAssignment) -> Option<Arc<dyn SqlService>> {
     None

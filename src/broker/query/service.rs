@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
-use streamcast_api::{SqlError, SqlOutput, SqlRequest, SqlService, SqlServiceStats, StreamReadCheck};
+use streamcast_api::{SqlError, SqlErrorKind, SqlOutput, SqlRequest, SqlService, SqlServiceStats, StreamReadCheck};
+use streamcast_config::{BrokerConfig, QueryConfig};
 use streamcast_lake::{IncompleteRestoreMarker, TableMaintenanceService};
 use streamcast_proto::{TimeBound, is_s3_uri};
 use streamcast_query::{
@@ -21,7 +22,6 @@ use streamcast_sys::{
 };
 
 use super::source::{DataRootSource, check_queryable};
-use crate::config::{BrokerConfig, QueryConfig};
 
 /// Directory in the data root for spill files. No stream can have this name, because it starts with a dot.
 const SPILL_DIRECTORY: &str = ".query-spill";
@@ -92,8 +92,10 @@ pub(crate) fn local_sql_service(
             (limits, Box::new(move || source.clone()), Box::new(temporary))
         }
         None => {
-            IncompleteRestoreMarker::check_absent(&config.root).map_err(|error| SqlError::new(500, &error))?;
-            let root = open_data_root(&config.root, config).map_err(|error| SqlError::new(500, &error))?;
+            IncompleteRestoreMarker::check_absent(&config.root)
+                .map_err(|error| SqlError::new(SqlErrorKind::Internal, &error))?;
+            let root =
+                open_data_root(&config.root, config).map_err(|error| SqlError::new(SqlErrorKind::Internal, &error))?;
             let limits = limits(config, clean_spill_directory(root.path()), threads);
             let new_source = data_root_sources(config, &limits, root.lake(), Weak::new());
             (limits, new_source, Box::new(root))
@@ -197,17 +199,17 @@ fn engine_request(request: SqlRequest, accept: &str, may_read: StreamReadCheck) 
 }
 
 fn classify(error: QueryError) -> SqlError {
-    let status = match error {
-        QueryError::Invalid(_) => 400,
-        QueryError::Forbidden(_) => 403,
-        QueryError::UnknownTable(_) => 404,
-        QueryError::ResourceLimit(_) => 422,
-        QueryError::Busy(_) => 429,
+    let kind = match error {
+        QueryError::Invalid(_) => SqlErrorKind::Invalid,
+        QueryError::Forbidden(_) => SqlErrorKind::Forbidden,
+        QueryError::UnknownTable(_) => SqlErrorKind::UnknownTable,
+        QueryError::ResourceLimit(_) => SqlErrorKind::ResourceLimit,
+        QueryError::Busy(_) => SqlErrorKind::Busy,
         QueryError::Read { .. } | QueryError::Internal(_) => {
             tracing::warn!(%error, "query failed");
-            500
+            SqlErrorKind::Internal
         }
-        QueryError::Timeout(_) => 504,
+        QueryError::Timeout(_) => SqlErrorKind::Timeout,
     };
-    SqlError::new(status, &error)
+    SqlError::new(kind, &error)
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use streamcast_api::RequestRouter;
+use streamcast_config::BrokerConfig;
 use streamcast_journal::ReaderPoolHandle;
 use streamcast_seek::SeekHandle;
 use streamcast_session::{RelayInterestSender, SessionInboxMessage, ShardInterest, SharedServedStreams};
@@ -27,7 +28,6 @@ use super::stream::RelayedStream;
 use super::subscription::{self, SubscriptionHandle};
 use super::upstream::UpstreamGroup;
 use crate::broker::server::enter_background;
-use crate::config::BrokerConfig;
 
 /// Size of the row cache: this fraction of the memory limit, within these bounds.
 const CACHE_MEMORY_DIVISOR: u64 = 16;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use streamcast_client::RowFrame;
+use streamcast_config::StreamConfig;
 use streamcast_journal::RetentionFloor;
 use streamcast_proto::{EncodedFrameBatch, GreetingFrame, OPCODE_TEXT, Schema, push_frame, timestamp_of_frame};
 use streamcast_session::{ServedStream, SessionInboxMessage, ShardInterest, send_commit};
@@ -17,7 +18,6 @@ use super::node::{RelayNode, lock};
 use super::range::SharedSnapshot;
 use super::replay::UpstreamReplays;
 use super::upstream::{UpstreamConnection, UpstreamError, UpstreamGroup, UpstreamRequest};
-use crate::config::StreamConfig;
 
 /// The part of a stream's state that changes together with the messages to the shards.
 struct FanOutState {
@@ -64,7 +64,7 @@ impl RelayedStream {
         let frontier = greeting.end_offset.and_then(|end| i64::try_from(end).ok());
         let shared = SharedStreamState::new(name, frontier.is_some(), frontier).with_upstream(Arc::clone(link));
         if let Some((rows_end, end)) = progress.rows_end.zip(progress.end_offset) {
-            counters.note_erased_tail(rows_end, end);
+            shared.note_erased_tail(rows_end, end);
         }
         let mut declared = StreamConfig::new(name, None);
         declared.limits.max_backlog_frames = group.config.max_backlog_frames;
@@ -191,7 +191,7 @@ impl RelayedStream {
     pub(super) fn skip_to(&self, node: &RelayNode, rows_end: i64, end: i64) {
         let Some(frontier) = self.frontier() else { return };
         let shared = &self.served.shared;
-        counters.note_erased_tail(rows_end.min(counters.rows_end(frontier)), end);
+        shared.note_erased_tail(rows_end.min(shared.rows_end(frontier)), end);
         self.discard_rows(node);
         let erased_offsets = vec![frontier - 1];
         let block = EncodedFrameBatch { end_offset: Some(end), erased_offsets, ..EncodedFrameBatch::default() };

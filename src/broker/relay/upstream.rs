@@ -8,11 +8,11 @@ use streamcast_client::{
     ClientError, ConnectionOptions, ControlApiClient, StreamAddress, SubscriberConnection, SubscriberMessage,
     TlsTrustStore, percent_encode,
 };
+use streamcast_config::{BrokerConfig, ConfigErrorKind, ConfigKey, ConfigValueError, RelayConfig};
 use streamcast_proto::{DecodedCloseReason, GreetingFrame, RangeParams, ReceivedCloseFrame, StreamProgress};
 use tokio::time::timeout;
 
 use crate::broker::error::BrokerError;
-use crate::config::{BrokerConfig, ConfigErrorKind, ConfigKey, ConfigValueError, RelayConfig};
 
 /// Size of the messages that a relay accepts even if its own `max_row_bytes` is lower.
 const MIN_MESSAGE_LIMIT_BYTES: usize = 64 << 20;

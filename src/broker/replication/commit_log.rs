@@ -90,7 +90,7 @@ mod tests {
     use streamcast_sys::ProcessState;
 
     use super::*;
-    use crate::config::{ReplicationConfig, ReplicationMode};
+    use streamcast_config::{ReplicationConfig, ReplicationMode};
 
     #[tokio::test]
     async fn a_barrier_does_not_wait_for_a_transaction_that_failed_to_commit() {

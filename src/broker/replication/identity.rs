@@ -5,9 +5,8 @@
 
 use std::net::SocketAddr;
 
+use streamcast_config::{ReplicationConfig, ReplicationMode};
 use streamcast_replication::NodeIdentity;
-
-use crate::config::{ReplicationConfig, ReplicationMode};
 
 /// Ends the id of a node in async mode, whose successor must skip offsets unless it released the log.
 const ASYNC_SUFFIX: &str = "/async";

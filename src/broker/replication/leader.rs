@@ -4,13 +4,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use streamcast_config::ReplicationMode;
 use streamcast_journal::body_sequence;
 use streamcast_replication::{CheckpointTicket, Group, Leader, LogPosition, ReplicationError};
 use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::sync::oneshot;
 
 use super::state::{POLL_INTERVAL, ReplicationState};
-use crate::config::ReplicationMode;
 
 /// Interval at which queued transactions are sent in async mode.
 const SEND_INTERVAL: Duration = Duration::from_secs(1);

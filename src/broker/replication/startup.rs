@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use streamcast_config::{BrokerConfig, ReplicationConfig, ReplicationMode};
 use streamcast_journal::{Journal, JournalAccess as _, JournalSettings, open_journal};
 use streamcast_lake::{GroupMembership, MetadataStore, TableLocations as _, root_identity};
 use streamcast_proto::DiagnosticDisplayExt as _;
@@ -24,7 +25,6 @@ use super::identity::{self, AdvertisedUrls};
 use super::node::ReplicationNode;
 use super::state::ReplicationState;
 use crate::broker::error::BrokerError;
-use crate::config::{BrokerConfig, ReplicationConfig, ReplicationMode};
 
 /// Pause before the log is read again after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use streamcast_api::Upstream;
+use streamcast_config::{ReplicationConfig, ReplicationMode};
 use streamcast_lake::ReplicationBarrier;
 use streamcast_replication::NodeIdentity;
 use streamcast_session::SessionInboxMessage;
@@ -21,7 +22,6 @@ use super::error::NodeError;
 use super::identity::{self, AdvertisedUrls};
 use super::node::NodeEvent;
 use crate::broker::node_admin::ReplicationStatus;
-use crate::config::{ReplicationConfig, ReplicationMode};
 
 /// Interval at which waiting threads and tasks check the state.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -4,13 +4,13 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use streamcast_config::StreamConfig;
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::observe_clock;
 
 use super::upgrade::PreparedUpgrade;
 use super::{BrokerError, ReplicationNode, RetainedListeners, RunningBroker, join_shards};
 use crate::broker::replication::{NodeError, NodeEvent};
-use crate::config::StreamConfig;
 
 /// Interval at which a serving broker checks its threads, its data root and the system clock.
 pub(super) const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);

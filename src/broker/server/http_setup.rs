@@ -9,6 +9,7 @@ use streamcast_api::{
     HostHttpSettings, HttpLimits, HttpServerHandle, HttpSettings, HttpUpgradeRequest, RequestRouter, start_http_server,
 };
 use streamcast_auth::{AuthAction, Authenticator};
+use streamcast_config::BrokerConfig;
 use streamcast_proto::RowBatch;
 use streamcast_session::{
     EstablishedTlsSession, KernelTls, LIVE_ORIGIN_NONE, NonDurableRowBatch, ReloadableTlsConfig, SessionInboxMessage,
@@ -25,7 +26,6 @@ use crate::broker::embed::BrokerServices;
 use crate::broker::error::BrokerError;
 use crate::broker::host::limits;
 use crate::broker::security;
-use crate::config::BrokerConfig;
 
 /// Idle HTTP connections may use this fraction of `max_memory_bytes`.
 const IDLE_MEMORY_DIVISOR: u64 = 16;

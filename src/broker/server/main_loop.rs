@@ -9,6 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
+use streamcast_config::BrokerConfig;
 use streamcast_journal::JournalError;
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_streams::ServiceError;
@@ -23,7 +24,6 @@ use crate::broker::embed::HostSettings;
 use crate::broker::error::BrokerError;
 use crate::broker::host::{directories, notify, signals};
 use crate::broker::upgrade::{ConnectionCloser, Executable, Handover, UpgradeControl, UpgradeOutcome};
-use crate::config::BrokerConfig;
 
 /// Pause before a failed restart is tried again.
 const RESTART_RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use streamcast_config::BrokerConfig;
 use streamcast_journal::{Journal, JournalSettings, StorageFaultWatch, StreamAdminMetadataSnapshot, open_journal};
 use streamcast_lake::{IncompleteRestoreMarker, TableMaintenanceService};
 use streamcast_streams::{
@@ -16,7 +17,6 @@ use crate::broker::embed::HostSettings;
 use crate::broker::error::BrokerError;
 use crate::broker::host::sockets::BoundSockets;
 use crate::broker::replication::{AdvertisedUrls, NodeOptions, ReplicationNode, open_replicated_journal};
-use crate::config::BrokerConfig;
 
 /// A locked data root and the streams to serve from it. A follower has none yet.
 pub(super) struct RecoveredRoot {

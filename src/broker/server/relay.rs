@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use streamcast_api::HttpServerHandle;
 use streamcast_auth::Authenticator;
+use streamcast_config::BrokerConfig;
 use streamcast_journal::JobSender;
 use streamcast_session::{ReloadableTlsConfig, SessionDependencies, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardHandle};
@@ -24,7 +25,6 @@ use crate::broker::error::BrokerError;
 use crate::broker::host::unix_socket::UnixSocketListener;
 use crate::broker::relay::{RelayService, UpstreamGroup};
 use crate::broker::security;
-use crate::config::BrokerConfig;
 
 /// The threads and services of a relay.
 pub(super) struct RunningRelay {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use miette::Diagnostic;
 use streamcast_auth::Authenticator;
+use streamcast_config::{BrokerConfig, ConfigError};
 use streamcast_proto::{DiagnosticDisplayExt as _, TypeErasedDiagnostic};
 use streamcast_session::ReloadableTlsConfig;
 use streamcast_streams::StreamManager;
@@ -15,7 +16,6 @@ use streamcast_sys::{BackgroundNiceLevel, ProcessState, ThreadCpuAssignment};
 use super::{RunningBroker, enter_background};
 use crate::broker::security;
 use crate::broker::upgrade::{UpgradeControl, UpgradeError};
-use crate::config::{BrokerConfig, ConfigError};
 
 /// Reads and checks the configuration again. Returns `None` if there is no file to read.
 pub(crate) type ConfigLoader = Box<dyn Fn() -> Result<Option<BrokerConfig>, ConfigError> + Send + Sync>;

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use streamcast_api::HttpServerHandle;
 use streamcast_auth::{Authenticator, BrokerCapacity};
+use streamcast_config::BrokerConfig;
 use streamcast_journal::JournalWriter;
 use streamcast_session::{
     KernelTls, PubSubSessionHandler, ReloadableTlsConfig, SessionDependencies, SessionInboxMessage,
@@ -26,7 +27,6 @@ use crate::broker::host::sockets::{BoundSockets, ListeningSockets};
 use crate::broker::host::unix_socket::UnixSocketListener;
 use crate::broker::host::{clock, directories, io_backend, limits, memory};
 use crate::broker::{preflight, security};
-use crate::config::BrokerConfig;
 
 /// Maximum number of shard threads, limited by the range of the shard index in a connection id.
 const MAX_SHARDS: usize = HTTP_SHARD_ID as usize;

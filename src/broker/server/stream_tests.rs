@@ -8,18 +8,18 @@ use serde_json::json;
 use streamcast_client::{
     ClientError, ConnectionOptions, PublishReply, PublisherConnection, StreamAddress, SubscriberConnection,
 };
+use streamcast_config::{self, BrokerConfig, StreamConfig};
 use streamcast_faults::FaultyCall;
 use streamcast_journal::{AdminJob, Command, DeletedStream, JournalAccess as _, JournalError, WriterJob};
 use streamcast_lake::MetadataError;
 use streamcast_session::ServedStream;
 use streamcast_streams::{
-    AdminError, AdminErrorKind, CreateStreamArgs, HttpBatchApiBackend, IfDeclared, IfExists, ServiceError,
-    StreamManager, StreamRef,
+    AdminError, AdminErrorKind, CreateStreamArgs, IfDeclared, IfExists, ServiceError, StreamManager, StreamRef,
+    StreamService,
 };
 
 use crate::broker::error::BrokerError;
 use crate::broker::server::RunningBroker;
-use crate::config::{self, BrokerConfig, StreamConfig};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -64,7 +64,7 @@ impl TestBroker {
     }
 
     /// Runs an operation as a request would, with the HTTP runtime as its context.
-    fn run<T>(&self, operation: impl FnOnce(&Arc<HttpBatchApiBackend>) -> T) -> T {
+    fn run<T>(&self, operation: impl FnOnce(&Arc<StreamService>) -> T) -> T {
         let broker = self.broker.as_ref().expect("broker is running");
         let _runtime = broker.http.runtime().enter();
         operation(&broker.services.streams)
@@ -408,8 +408,10 @@ fn deletion_does_not_seal_rows() {
     let streams = running.streams();
     for name in ["x", "y"] {
         // Disable time-based sealing.
-        let lake =
-            Some(config::TableMaintenanceConfig { flush_every: None, ..config::TableMaintenanceConfig::default() });
+        let lake = Some(streamcast_config::TableMaintenanceConfig {
+            flush_every: None,
+            ..streamcast_config::TableMaintenanceConfig::default()
+        });
         start(streams, &StreamConfig { lake, ..declared(name) }).expect("started");
         running.publish(name, 1);
     }

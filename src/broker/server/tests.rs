@@ -1,10 +1,10 @@
 //! Tests that a panic in an essential thread or task is detected.
 
+use streamcast_config::BrokerConfig;
 use streamcast_journal::{ReplayPageRequest, RowPage};
 use streamcast_sys::PanicMonitor;
 
 use super::{BrokerError, RunningBroker};
-use crate::config::BrokerConfig;
 
 #[test]
 fn reader_panic_is_detected_and_fails_the_stop() {

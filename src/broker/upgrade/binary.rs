@@ -15,6 +15,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::io::{FdFlags, fcntl_setfd};
+use streamcast_config::BrokerConfig;
 use streamcast_sys::PanicMonitor;
 
 use super::error::UpgradeError;
@@ -22,7 +23,6 @@ use super::list::LIST_VERSION;
 use crate::broker::error::BrokerError;
 use crate::broker::host::io_backend;
 use crate::broker::security;
-use crate::config::BrokerConfig;
 
 /// Environment variable that makes `--check` the check of an upgrade. Its value is the version of the handover list.
 const CHECK_VARIABLE: &str = "STREAMCAST_UPGRADE_CHECK";

@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamcast_config::{self, BrokerConfig, LogLevel, LoggingConfig};
+
 use crate::broker::BrokerBuilder;
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
 use crate::cli::options::{CpuCoreArgs, LogFormatArg, start_logging};
 use crate::cli::runtime::{ShutdownSignals, client_runtime};
-use crate::config::{self, BrokerConfig, LogLevel, LoggingConfig};
 use crate::demo::{self, DEFAULT_RATE_ROWS_PER_S, DemoBrokerHandle, DemoDataRoot, DemoError, DemoOptions};
 
 /// Interval at which the demo checks for a shutdown signal or a failed broker thread.
@@ -27,7 +28,7 @@ pub(crate) struct DemoCommandArgs {
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
     /// Listen address; port 0 picks a free port
-    #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8765", value_parser = config::parse_listen)]
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8765", value_parser = streamcast_config::parse_listen)]
     listen: SocketAddr,
     /// Average trades per second, 1 to 100000
     #[arg(long, value_name = "ROWS/S", default_value_t = DEFAULT_RATE_ROWS_PER_S)]
@@ -41,10 +42,10 @@ pub(crate) struct DemoCommandArgs {
     #[arg(long)]
     insecure: bool,
     /// Web origin whose pages may use the broker, such as `http://localhost:5173`; repeatable [default: none]
-    #[arg(long, value_name = "ORIGIN", value_parser = config::parse_origin)]
+    #[arg(long, value_name = "ORIGIN", value_parser = streamcast_config::parse_origin)]
     allow_origin: Vec<String>,
     /// Log level: error, warn, info, debug or trace
-    #[arg(long, value_name = "LEVEL", default_value = "warn", value_parser = config::parse_level)]
+    #[arg(long, value_name = "LEVEL", default_value = "warn", value_parser = streamcast_config::parse_level)]
     log: LogLevel,
     /// Log format [default: text on a terminal, otherwise json]
     #[arg(long, value_name = "FORMAT")]

@@ -9,6 +9,7 @@ mod limits;
 mod network;
 mod report;
 
+use streamcast_config::BrokerConfig;
 use streamcast_sys::{allowed_cores, plan_cores};
 
 use self::host::ProcSysfsReader;
@@ -18,7 +19,6 @@ use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
 use crate::cli::options::CpuCoreArgs;
 use crate::cli::print::print_stdout;
-use crate::config::BrokerConfig;
 
 /// Check the kernel, limits, cores, network, disk and buckets
 ///

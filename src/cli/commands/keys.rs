@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use streamcast_auth::{
     ApiKeyFile, ApiKeyRecord, GrantsConfig, StringOrList, api_key_id, check_password, hash_password, unix_seconds,
 };
+use streamcast_config::BrokerConfig;
 use streamcast_proto::DiagnosticDisplayExt as _;
 
 use crate::cli::data_root::config_path;
@@ -15,7 +16,6 @@ use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples;
 use crate::cli::print::{print_stderr, print_stdout, write_stderr};
-use crate::config::BrokerConfig;
 
 /// Manage API keys and hash passwords
 ///

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::TryStreamExt as _;
-use streamcast_api::{SqlError, SqlRequest, SqlService};
+use streamcast_api::{SqlError, SqlErrorKind, SqlRequest, SqlService};
 use streamcast_client::{ClientError, ControlApiClient, QueryEvent};
 use streamcast_proto::{MAX_SQL_BYTES, TypeErasedDiagnostic};
 use tempfile::NamedTempFile;
@@ -194,10 +194,11 @@ fn temporary_file_beside(path: &Path) -> io::Result<NamedTempFile> {
 }
 
 fn report(error: &SqlError) -> CliExitCode {
-    let exit = match error.status {
-        400 | 501 => CliExitCode::Usage,
-        401 | 403 | 429 | 503 => CliExitCode::Broker,
-        _ => CliExitCode::Failed,
+    use SqlErrorKind::{Busy, Forbidden, Invalid, NotBuilt, Unauthenticated, Unavailable};
+    let exit = match () {
+        () if error.is_any(&[Invalid, NotBuilt]) => CliExitCode::Usage,
+        () if error.is_any(&[Unauthenticated, Forbidden, Busy, Unavailable]) => CliExitCode::Broker,
+        () => CliExitCode::Failed,
     };
     exit.report(error)
 }

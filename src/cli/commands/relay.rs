@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
+use streamcast_config::{self, RelayConfig};
+
 use super::serve::{self, ServeCommandArgs};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
-use crate::config::{self, RelayConfig};
 
 /// Serve the streams of another broker or relay to more subscribers
 ///
@@ -18,7 +19,7 @@ use crate::config::{self, RelayConfig};
 ]))]
 pub(crate) struct RelayCommandArgs {
     /// URLs of servers that have the same streams, tried in order
-    #[arg(required = true, value_name = "UPSTREAM", value_parser = config::parse_upstream)]
+    #[arg(required = true, value_name = "UPSTREAM", value_parser = streamcast_config::parse_upstream)]
     upstream: Vec<String>,
     /// Stream to relay, or a prefix followed by `*`; repeatable [default: all, each from its first request]
     #[arg(long, value_name = "NAME")]

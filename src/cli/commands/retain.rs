@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use streamcast_config::{Limit, parse_max_age, parse_max_bytes, retention_update};
 use streamcast_proto::{RetentionPolicy, RetentionUpdate};
 use streamcast_streams::{AdminRequest, RetainedStream, RetentionArgs, RetentionPreview, StreamList};
 use streamcast_sys::now_us;
@@ -11,7 +12,6 @@ use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
 use crate::cli::print::print_stderr;
 use crate::cli::time_format::format_retention;
-use crate::config::{Limit, parse_max_age, parse_max_bytes, retention_update};
 
 /// Set a stream's retention period
 ///

@@ -5,6 +5,7 @@ use std::io::Read as _;
 use std::path::PathBuf;
 
 use serde_json::Value;
+use streamcast_config::load_schema;
 use streamcast_proto::json::{self, JsonValue};
 use streamcast_proto::{Schema, TypeErasedDiagnostic, schema_warnings};
 use streamcast_table::InputFile;
@@ -14,7 +15,6 @@ use crate::cli::data_file::{DataFileArgs, open_data_file};
 use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
 use crate::cli::print::print_stdout;
-use crate::config::load_schema;
 
 /// Number of leading bytes by which a JSON Schema is distinguished from data.
 const DETECTION_BYTES: u64 = 4 << 20;

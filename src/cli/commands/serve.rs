@@ -2,6 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use streamcast_config::{
+    BrokerConfig, ConfigError, ConfigFile, ConfigValueError, EXAMPLE_CONFIG, RelayConfig, SlowSubscriberPolicy,
+    StreamConfig,
+};
 use streamcast_proto::{DiagnosticDisplayExt as _, Schema};
 use streamcast_sys::{CpuAssignmentError, allowed_cores, format_core_list, plan_cores};
 
@@ -11,10 +15,6 @@ use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
 use crate::cli::options::{ConfigOverrideCliArgs, start_logging};
 use crate::cli::print::{pluralize, print_stderr, print_stdout};
-use crate::config::{
-    BrokerConfig, ConfigError, ConfigFile, ConfigValueError, EXAMPLE_CONFIG, RelayConfig, SlowSubscriberPolicy,
-    StreamConfig,
-};
 
 /// Run the broker (the default command)
 ///

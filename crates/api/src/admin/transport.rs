@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::check_durable_name;
 use streamcast_streams::{
-    AdminCall, AdminError, AdminErrorKind, AdminRequest, BatchApiError, GrantScope, HttpBatchApiBackend,
-    InvalidAdminRequest, required_action, try_spawn_blocking,
+    AdminCall, AdminError, AdminErrorKind, AdminRequest, GrantScope, InvalidAdminRequest, RequestError, StreamService,
+    required_action, try_spawn_blocking,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -46,13 +46,13 @@ type RunningOperation = Pin<Box<dyn Future<Output = Result<Value, AdminError>> +
 /// The admin API on one kind of listener. The Unix socket and the network have separate endpoints, so that remote
 /// callers cannot lock out the local operator.
 pub(crate) struct AdminEndpoint {
-    service: Arc<HttpBatchApiBackend>,
+    service: Arc<StreamService>,
     node: Arc<dyn NodeAdmin>,
     slots: Arc<Semaphore>,
 }
 
 impl AdminEndpoint {
-    pub(crate) fn new(service: Arc<HttpBatchApiBackend>, node: Arc<dyn NodeAdmin>) -> Self {
+    pub(crate) fn new(service: Arc<StreamService>, node: Arc<dyn NodeAdmin>) -> Self {
         Self { service, node, slots: Arc::new(Semaphore::new(MAX_OPERATIONS)) }
     }
 
@@ -185,7 +185,7 @@ fn authorize(
 }
 
 /// The response for a stream that cannot be counted against its creator's quota, in the error format of the admin API.
-fn reservation_refused(BatchApiError { kind, code, message, .. }: BatchApiError) -> Response<Body> {
+fn reservation_refused(RequestError { kind, code, message, .. }: RequestError) -> Response<Body> {
     let error = AdminError { kind: AdminErrorKind::Unavailable, code: Some(code.to_owned()), message, help: None };
     let status = crate::http::batches::response::status_of(kind);
     with_header(json(status, json!({"error": error}).to_string()), RETRY_AFTER, HeaderValue::from_static("1"))

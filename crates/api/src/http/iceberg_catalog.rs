@@ -12,7 +12,7 @@ use axum::http::{HeaderValue, Method, Response, StatusCode, Uri};
 use serde_json::{Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::percent_decode;
-use streamcast_streams::{BatchApiError, BatchApiStreamHandle, ErrorKind, HttpBatchApiBackend, LogTableMetadata};
+use streamcast_streams::{DurableStream, ErrorKind, LogTableMetadata, RequestError, StreamService};
 
 use super::auth::caller::AuthenticatedHttpCaller;
 use super::batches::response::{authorize, status_of};
@@ -47,7 +47,7 @@ pub(crate) fn named_stream(path: &str) -> Option<String> {
 
 /// Serves one request of an authenticated caller.
 pub(crate) async fn respond(
-    service: &HttpBatchApiBackend,
+    service: &StreamService,
     caller: &AuthenticatedHttpCaller,
     method: &Method,
     uri: &Uri,
@@ -61,14 +61,14 @@ pub(crate) fn authentication_rejection(status: StatusCode) -> Response<Body> {
 }
 
 struct CatalogRequest<'a> {
-    service: &'a HttpBatchApiBackend,
+    service: &'a StreamService,
     caller: &'a AuthenticatedHttpCaller,
 }
 
 impl CatalogRequest<'_> {
-    async fn route(&self, method: &Method, uri: &Uri) -> Result<Response<Body>, BatchApiError> {
+    async fn route(&self, method: &Method, uri: &Uri) -> Result<Response<Body>, RequestError> {
         if !matches!(*method, Method::GET | Method::HEAD) {
-            return Err(BatchApiError::new(ErrorKind::Forbidden, "forbidden", "the catalog is read-only"));
+            return Err(RequestError::new(ErrorKind::Forbidden, "forbidden", "the catalog is read-only"));
         }
         let path = uri.path().strip_prefix("/iceberg/v1/").unwrap_or_default();
         let segments: Vec<String> = path.split('/').map(|part| percent_decode(part.as_bytes(), false)).collect();
@@ -91,12 +91,12 @@ impl CatalogRequest<'_> {
                 let metadata = self.service.log_table(&stream, number).await?;
                 return Ok(load_table_result(metadata.ok_or_else(|| no_such_table(namespace, table))?));
             }
-            _ => return Err(BatchApiError::new(ErrorKind::NotFound, "not_found", "no such catalog endpoint")),
+            _ => return Err(RequestError::new(ErrorKind::NotFound, "not_found", "no such catalog endpoint")),
         };
         Ok(response::json(StatusCode::OK, body.to_string()))
     }
 
-    async fn list_tables(&self, namespace: &str) -> Result<Value, BatchApiError> {
+    async fn list_tables(&self, namespace: &str) -> Result<Value, RequestError> {
         let mut streams = self.service.list();
         streams.retain(|stream| self.caller.allows(AuthAction::DataRead, AuthResource::Stream(&stream.served.name)));
         let streams = self.service.log_numbers(streams).await?;
@@ -106,7 +106,7 @@ impl CatalogRequest<'_> {
     }
 
     /// Resolves a table name to its stream and log number, after checking the caller's grant.
-    async fn find_log(&self, namespace: &str, table: &str) -> Result<(Arc<BatchApiStreamHandle>, u64), BatchApiError> {
+    async fn find_log(&self, namespace: &str, table: &str) -> Result<(Arc<DurableStream>, u64), RequestError> {
         let missing = || no_such_table(namespace, table);
         let name = match namespace {
             LOGS_NAMESPACE => table.rsplit_once("-v").ok_or_else(missing)?.0,
@@ -122,7 +122,7 @@ impl CatalogRequest<'_> {
         let (_, logs) = self.service.log_numbers(vec![Arc::clone(&stream)]).await?.pop().ok_or_else(missing)?;
         match (tables_of(namespace, name, &logs).into_iter().find(|(known, _)| known == table), &logs[..]) {
             (Some((_, number)), _) => Ok((stream, number)),
-            (None, [first, .., last]) if namespace == STREAMS_NAMESPACE => Err(BatchApiError::new(
+            (None, [first, .., last]) if namespace == STREAMS_NAMESPACE => Err(RequestError::new(
                 ErrorKind::NotFound,
                 "no_such_table",
                 format!(
@@ -145,17 +145,17 @@ fn tables_of(namespace: &str, stream: &str, numbers: &[u64]) -> Vec<(String, u64
     }
 }
 
-fn list_namespaces(query: &str) -> Result<Value, BatchApiError> {
+fn list_namespaces(query: &str) -> Result<Value, RequestError> {
     match query_pairs(query).find(|(key, value)| key == "parent" && !value.is_empty()) {
         Some((_, parent)) => check_namespace(&parent).map(|()| json!({"namespaces": []})),
         None => Ok(json!({"namespaces": [[STREAMS_NAMESPACE], [LOGS_NAMESPACE]]})),
     }
 }
 
-fn check_namespace(namespace: &str) -> Result<(), BatchApiError> {
+fn check_namespace(namespace: &str) -> Result<(), RequestError> {
     match namespace {
         STREAMS_NAMESPACE | LOGS_NAMESPACE => Ok(()),
-        _ => Err(BatchApiError::new(
+        _ => Err(RequestError::new(
             ErrorKind::NotFound,
             "no_such_namespace",
             format!("namespace {namespace:?} does not exist"),
@@ -163,8 +163,8 @@ fn check_namespace(namespace: &str) -> Result<(), BatchApiError> {
     }
 }
 
-fn no_such_table(namespace: &str, table: &str) -> BatchApiError {
-    BatchApiError::new(
+fn no_such_table(namespace: &str, table: &str) -> RequestError {
+    RequestError::new(
         ErrorKind::NotFound,
         "no_such_table",
         format!("table {table:?} does not exist in namespace {namespace:?}"),
@@ -185,7 +185,7 @@ fn load_table_result(table: LogTableMetadata) -> Response<Body> {
 }
 
 /// Builds Iceberg's `IcebergErrorResponse`.
-pub(crate) fn error_response(error: BatchApiError) -> Response<Body> {
+pub(crate) fn error_response(error: RequestError) -> Response<Body> {
     envelope(status_of(error.kind), error.code, &error.message)
 }
 

@@ -17,7 +17,7 @@ use prometheus::core::Collector;
 use prometheus::{IntCounterVec, IntGaugeVec, Opts};
 use streamcast_auth::{AuthAction, AuthResource, TICKET_LIFETIME};
 use streamcast_proto::WebSocketCloseReason;
-use streamcast_streams::BatchApiError;
+use streamcast_streams::RequestError;
 use streamcast_sys::{ProcessState, clock_ahead_s};
 use tower::ServiceExt;
 
@@ -335,7 +335,7 @@ impl HttpRequestDispatcher {
         // times out.
         limits.request_timeout = limits.request_timeout.saturating_sub(2 * limits.drain_timeout);
         activity.expired(&limits).await;
-        batches::response::ErrorResponse(BatchApiError::unavailable(
+        batches::response::ErrorResponse(RequestError::unavailable(
             "the request timed out (upload time included); a change that has started will still complete; \
              on a slow link, send smaller batches",
         ))

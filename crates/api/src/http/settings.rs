@@ -7,7 +7,7 @@ use std::time::Duration;
 use streamcast_auth::{Authenticator, QuotaAccount, QuotaPermit, WebSocketAuthorization};
 use streamcast_session::{EstablishedTlsSession, ReloadableTlsConfig};
 use streamcast_shards::ConnectionLimit;
-use streamcast_streams::{HttpBatchApiBackend, StreamRegistry, StreamRegistrySettings};
+use streamcast_streams::{StreamRegistry, StreamRegistrySettings, StreamService};
 use streamcast_sys::{NodeStatus, Watched};
 
 use super::host::HostHttpSettings;
@@ -59,7 +59,7 @@ pub struct HttpSettings {
     /// [`HttpServerHandle::listen_for_control`](crate::HttpServerHandle::listen_for_control).
     pub has_control_listener: bool,
     /// The batch API; `None` disables it.
-    pub batches: Option<Arc<HttpBatchApiBackend>>,
+    pub batches: Option<Arc<StreamService>>,
     /// The operations on the process. With `batches`, they make up the admin API.
     pub admin: Option<Arc<dyn NodeAdmin>>,
     /// Executes SQL queries; with `None`, `/v1/query` answers 501.

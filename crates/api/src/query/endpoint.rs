@@ -18,7 +18,7 @@ use streamcast_auth::{AuthAction, AuthResource, PoolShare, SharedPool};
 use streamcast_streams::wait_for_share;
 use tokio::time::{Interval, MissedTickBehavior};
 
-use super::service::{QueryTransportError, SqlError, SqlOutput, SqlRequest, SqlService, StreamReadCheck};
+use super::service::{QueryTransportError, SqlError, SqlErrorKind, SqlOutput, SqlRequest, SqlService, StreamReadCheck};
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::body::read_body;
 use crate::http::connection::activity::ConnectionTimeoutTracker;
@@ -180,7 +180,7 @@ impl SupervisedQuery {
         let share = PoolShare::new(account.as_ref(), SharedPool::Queries, service.stats().max_running);
         let share = wait_for_share(share, 1, MAX_SHARE_WAIT)
             .await
-            .ok_or_else(|| SqlError::new(429, &QueryTransportError::ShareExhausted))?;
+            .ok_or_else(|| SqlError::new(SqlErrorKind::Busy, &QueryTransportError::ShareExhausted))?;
         self.share = Some(share);
         self.check()?;
         self.supervise(service.execute(request, accept, may_read)).await?
@@ -204,11 +204,11 @@ impl SupervisedQuery {
 
     fn check(&self) -> Result<(), SqlError> {
         if self.endpoint.is_closed.load(Relaxed) {
-            return Err(SqlError::new(503, &QueryTransportError::ShuttingDown));
+            return Err(SqlError::new(SqlErrorKind::Unavailable, &QueryTransportError::ShuttingDown));
         }
         match self.access.as_ref().is_none_or(|access| access.is_still_granted()) {
             true => Ok(()),
-            false => Err(SqlError::new(401, &QueryTransportError::AccessLost)),
+            false => Err(SqlError::new(SqlErrorKind::Unauthenticated, &QueryTransportError::AccessLost)),
         }
     }
 

@@ -6,4 +6,4 @@ mod service;
 
 pub(crate) use endpoint::{QUERY_PATH, QueryEndpoint};
 pub(crate) use openapi::QueryRoutesOpenApiDoc;
-pub use service::{SqlError, SqlOutput, SqlRequest, SqlService, SqlServiceStats, StreamReadCheck};
+pub use service::{SqlError, SqlErrorKind, SqlOutput, SqlRequest, SqlService, SqlServiceStats, StreamReadCheck};

@@ -85,12 +85,44 @@ pub struct SqlError {
     pub help: Option<String>,
 }
 
+/// The class of a [`SqlError`].
+#[derive(Debug, Clone, Copy)]
+#[repr(u16)]
+pub enum SqlErrorKind {
+    /// The request or its SQL is invalid.
+    Invalid = 400,
+    /// The caller has no valid credentials.
+    Unauthenticated = 401,
+    /// The caller may not read a stream.
+    Forbidden = 403,
+    /// The query names a stream that does not exist.
+    UnknownTable = 404,
+    /// The query needs more than its limits allow.
+    ResourceLimit = 422,
+    /// Too many queries are running.
+    Busy = 429,
+    /// Stored data cannot be read, or the engine has a bug.
+    Internal = 500,
+    /// The program was built without SQL.
+    NotBuilt = 501,
+    /// The broker is shutting down.
+    Unavailable = 503,
+    /// The query exceeded its time limit.
+    Timeout = 504,
+}
+
 impl SqlError {
+    /// Whether the error is of one of the classes `kinds`.
+    #[must_use]
+    pub fn is_any(&self, kinds: &[SqlErrorKind]) -> bool {
+        kinds.iter().any(|kind| *kind as u16 == self.status)
+    }
+
     /// Copies the message, code and help text of `error`.
     #[must_use]
-    pub fn new(status: u16, error: &dyn Diagnostic) -> Self {
+    pub fn new(kind: SqlErrorKind, error: &dyn Diagnostic) -> Self {
         Self {
-            status,
+            status: kind as u16,
             code: error.code().map(|code| code.to_string()).unwrap_or_default(),
             message: error.redacted(),
             help: error.help().map(|help| help.to_string()),
@@ -100,13 +132,13 @@ impl SqlError {
     /// The error for a request that is malformed apart from its SQL.
     #[must_use]
     pub fn invalid_request(reason: impl Display) -> Self {
-        Self::new(400, &QueryTransportError::InvalidRequest(reason.to_string()))
+        Self::new(SqlErrorKind::Invalid, &QueryTransportError::InvalidRequest(reason.to_string()))
     }
 
     /// The error of a build without the `sql` feature.
     #[must_use]
     pub fn not_built() -> Self {
-        Self::new(501, &QueryTransportError::NotBuilt)
+        Self::new(SqlErrorKind::NotBuilt, &QueryTransportError::NotBuilt)
     }
 }
 

@@ -56,6 +56,7 @@ pub enum IngestChunkError {
 }
 
 impl IngestChunkError {
+    /// The input is corrupt, as `error` describes.
     pub fn unreadable(error: impl std::fmt::Display) -> Self {
         Self::Unreadable(error.to_string())
     }
@@ -71,7 +72,9 @@ impl IngestChunkError {
 
 /// The record batches of a tabular file, in the file's own types. Each is bounded in size and not empty.
 pub struct SourceBatches {
+    /// The columns of the file.
     pub schema: SchemaRef,
+    /// The rows, in order.
     pub batches: Box<dyn Iterator<Item = Result<RecordBatch, IngestChunkError>> + Send>,
     /// Whether the columns are CSV cells rather than typed values.
     pub is_csv: bool,

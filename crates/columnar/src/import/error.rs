@@ -113,6 +113,7 @@ pub fn abbreviate(value: &str) -> String {
 }
 
 impl InputFileError {
+    /// The file is corrupt, as `error` describes.
     pub fn unreadable(error: impl std::fmt::Display) -> Self {
         Self::Unreadable(error.to_string())
     }

@@ -9,6 +9,7 @@ pub struct NumberText {
     scale: i64,
     /// Whether the literals have neither a fraction nor an exponent.
     pub is_integer: bool,
+    /// Whether the number is a 64-bit integer.
     pub fits_i64: bool,
     /// Whether a 64-bit float keeps the digits.
     pub fits_f64: bool,
@@ -48,6 +49,8 @@ impl NumberText {
         Some(Self { integer_digits: integer_digits.max(0), scale, is_integer, fits_i64: integer.is_some(), fits_f64 })
     }
 
+    /// Describes a column that holds both numbers.
+    #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self {
             integer_digits: self.integer_digits.max(other.integer_digits),

@@ -62,6 +62,7 @@ impl FromStr for IngestTimeZone {
 pub struct IngestWarnings(Arc<Mutex<BTreeSet<(String, &'static str)>>>);
 
 impl IngestWarnings {
+    /// Records a warning about `column`, once.
     pub fn add(&self, column: &str, cause: &'static str) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert((column.to_owned(), cause));
     }

@@ -124,7 +124,7 @@ impl WriterAdminHandle<'_> {
         let (record, last_ts_us) = self.require(stream)?;
         let fail = |source| JournalError::sql("load a stream's state", self.path, source);
         let validator = receipts::validator(self.connection, stream).map_err(fail)?;
-        let shared = counters(&record);
+        let shared = shared(&record);
         journal::init_row_state(self.connection, &record, &shared).map_err(fail)?;
         let state = WriterStreamState {
             validator,

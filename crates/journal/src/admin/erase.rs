@@ -202,7 +202,7 @@ impl CommandContext<'_> {
         let (tag, shared) = (state.tag, state.shared.clone());
         writer.high_watermarks.record(stream, tag, end);
         if let Some(shared) = shared {
-            counters.note_erased_tail(rows_end, end);
+            shared.note_erased_tail(rows_end, end);
             shared.end_offset.store(end, std::sync::atomic::Ordering::Release);
         }
         let block = EncodedFrameBatch { end_offset: Some(end), erased_offsets, ..EncodedFrameBatch::default() };

@@ -183,7 +183,7 @@ fn admin_job_waits_for_draining_streams_and_stop_for_all() {
     let rig =
         TestJournal::start(dir.path(), &["a", "b"].map(|name| DurableStreamSpec { group_commit: false, ..spec(name) }));
     let shared = [0, 1].map(|stream| Arc::clone(&rig.shared[stream]));
-    let rows = move || counters.each_ref().map(|shared| shared.metrics.rows_total.load(Relaxed));
+    let rows = move || shared.each_ref().map(|shared| shared.metrics.rows_total.load(Relaxed));
     let (release, held) = bounded::<()>(0);
     rig.send(WriterJob::Admin(AdminJob::task(move |_| held.recv().unwrap_or_default())));
     (0..200).for_each(|token| rig.append(1 + token as u32 % 2, token, 0, &["{}"]));

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use streamcast_columnar::ColumnarError;
 use streamcast_journal::JournalError;
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_store::StoreError;
@@ -376,4 +377,10 @@ pub enum LifecycleError {
         /// Number of rows in the input files.
         rows: u64,
     },
+}
+
+impl From<ColumnarError> for LifecycleError {
+    fn from(error: ColumnarError) -> Self {
+        ParquetCodecError::from(error).into()
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use streamcast_columnar::ColumnarError;
 use streamcast_journal::JournalError;
 use streamcast_store::StoreError;
 use streamcast_sys::enospc_hint;
@@ -286,6 +287,12 @@ pub enum MaintenanceError {
     #[error("maintenance aborted: {0}")]
     #[diagnostic(code(maintenance_aborted))]
     Aborted(String),
+}
+
+impl From<ColumnarError> for MaintenanceError {
+    fn from(error: ColumnarError) -> Self {
+        ParquetCodecError::from(error).into()
+    }
 }
 
 impl MaintenanceError {

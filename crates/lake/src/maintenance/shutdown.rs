@@ -218,7 +218,7 @@ fn unflushed_report(
     stream: &StreamMaintenanceState,
     error: &MaintenanceError,
 ) -> Option<UnflushedStream> {
-    let end_offset = stream.counters.rows_end(stream.shared.end_offset.load(Acquire));
+    let end_offset = stream.shared.rows_end(stream.shared.end_offset.load(Acquire));
     let view = stream.view(&context.catalog).ok()?;
     let left = |end: i64| u64::try_from(end_offset - end).unwrap_or(0);
     let (unsealed_rows, unpublished_rows) = (left(view.sealed_end), left(view.published_end));

@@ -381,7 +381,7 @@ impl StreamMaintenanceState {
         let mut finished_bytes = 0;
         for log in catalog.logs_of(&self.name, &self.stream_id) {
             if let Some(newest) = log.files.last().filter(|file| file.ts_us != UNKNOWN_TIMESTAMPS) {
-                self.counters.note_stored_row(newest.ts_us.1);
+                self.shared.note_stored_row(newest.ts_us.1);
             }
             if log.id == self.log {
                 metrics.files.store(log.files.len() as u64, Relaxed);

@@ -1,7 +1,7 @@
 //! Orders and forwards the rows of live-only streams, which bypass the journal.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_journal::AppendOutcome;
 use streamcast_proto::build_block;

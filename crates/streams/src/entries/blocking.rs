@@ -9,7 +9,7 @@ use streamcast_sys::{TypeErasedBlockingTask, TypeErasedResult};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 
-use super::error::BatchApiError;
+use super::error::RequestError;
 use crate::ErrorKind;
 
 /// Concurrency limit for one kind of blocking work, so that it cannot starve the other kinds of threads.
@@ -23,10 +23,10 @@ impl BlockingTaskLimiter {
     /// Waits for a permit, then runs `work` on a blocking thread.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce() -> Result<T, BatchApiError> + Send + 'static,
-    ) -> Result<T, BatchApiError> {
+        work: impl FnOnce() -> Result<T, RequestError> + Send + 'static,
+    ) -> Result<T, RequestError> {
         let permit = Arc::clone(&self.0).acquire_owned().await;
-        let Ok(permit) = permit else { return Err(BatchApiError::unavailable("the broker is shutting down")) };
+        let Ok(permit) = permit else { return Err(RequestError::unavailable("the broker is shutting down")) };
         let work = move || {
             // Move the concurrency permit into the blocking task, so that the task counts against the limit until it
             // ends, even if the HTTP request is cancelled.
@@ -34,15 +34,15 @@ impl BlockingTaskLimiter {
             work()
         };
         let task =
-            try_spawn_blocking(work).ok_or_else(|| BatchApiError::unavailable("the broker cannot start a thread"))?;
+            try_spawn_blocking(work).ok_or_else(|| RequestError::unavailable("the broker cannot start a thread"))?;
         task.await.unwrap_or_else(|error| Err(panic_error(&error)))
     }
 }
 
-/// Logs a panicked task and returns the 500 error for its request.
-pub(crate) fn panic_error(error: &JoinError) -> BatchApiError {
+/// Logs a panicked task and returns the `Internal` error for its request.
+pub(crate) fn panic_error(error: &JoinError) -> RequestError {
     tracing::error!(%error, "request handler panicked");
-    BatchApiError::new(ErrorKind::Internal, "internal", "internal error; see the broker's log")
+    RequestError::new(ErrorKind::Internal, "internal", "internal error; see the broker's log")
 }
 
 /// Runs `work` on a blocking thread. Returns `None` and drops `work` if the OS refuses to create a thread.

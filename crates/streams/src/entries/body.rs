@@ -11,7 +11,7 @@ use streamcast_proto::{
     PublishFrameError, PublishFrameFormat, PublishFrameParser, RowBatch, Schema, json, truncate_detail,
 };
 
-use super::error::BatchApiError;
+use super::error::RequestError;
 use super::limits::{MAX_ENTRIES, MAX_ENTRY_BYTES, MAX_ENTRY_LEVELS, MAX_FAILURES, MAX_KEY_CHARS, MAX_STORED_BYTES};
 use super::scan::{JsonScanner, JsonSpan, JsonSyntaxError};
 
@@ -35,17 +35,17 @@ pub(crate) type InvalidEntries = Vec<(usize, String)>;
 /// Parses the body of an insert and checks its entries against `schema`.
 ///
 /// # Errors
-/// 400 for a malformed body, 413 if a size limit is exceeded, 422 listing the invalid entries.
+/// `Invalid` for a malformed body, `TooLarge` if a size limit is exceeded, `Unprocessable` listing the invalid entries.
 #[expect(clippy::allow_attributes, reason = "the lint does not fire in every build of this file")]
 #[allow(dead_code, reason = "used by the tests and the fuzz targets")]
 pub(crate) fn parse_insert(
     body: &[u8],
     schema: Option<&Schema>,
     parser: &mut PublishFrameParser,
-) -> Result<ParsedInsertRequest, BatchApiError> {
+) -> Result<ParsedInsertRequest, RequestError> {
     match parse_insert_partial(body, schema, parser)? {
         (insert, invalid) if invalid.is_empty() => Ok(insert),
-        (_, invalid) => Err(BatchApiError::validation_failed(&invalid, false)),
+        (_, invalid) => Err(RequestError::validation_failed(&invalid, false)),
     }
 }
 
@@ -53,12 +53,12 @@ pub(crate) fn parse_insert(
 /// also run the validator on the valid rows. Nothing may be inserted if any entry is invalid.
 ///
 /// # Errors
-/// As [`parse_insert`], except that 422 is returned only once [`MAX_FAILURES`] entries are invalid.
+/// As [`parse_insert`], except that `Unprocessable` is returned only once [`MAX_FAILURES`] entries are invalid.
 pub(crate) fn parse_insert_partial(
     body: &[u8],
     schema: Option<&Schema>,
     parser: &mut PublishFrameParser,
-) -> Result<(ParsedInsertRequest, InvalidEntries), BatchApiError> {
+) -> Result<(ParsedInsertRequest, InvalidEntries), RequestError> {
     let mut scanner = JsonScanner::new(body);
     let mut insert = ParsedInsertRequest { key: None, return_entry_ids: true, rows: RowBatch::default() };
     let mut entries = None;
@@ -68,26 +68,26 @@ pub(crate) fn parse_insert_partial(
             "returnEntryIds" => {
                 insert.return_entry_ids = match parse_span(body, scanner.value().map_err(syntax_error)?)? {
                     JsonValue::Bool(value) => value,
-                    _ => return Err(BatchApiError::invalid("returnEntryIds must be true or false")),
+                    _ => return Err(RequestError::invalid("returnEntryIds must be true or false")),
                 }
             }
             "entries" => {
                 if scanner.peek() != Some(b'[') {
-                    return Err(BatchApiError::invalid("entries must be an array"));
+                    return Err(RequestError::invalid("entries must be an array"));
                 }
                 let mut entry_parser = InsertEntriesParser::new(body, schema, parser);
                 entry_parser.parse_array(scanner)?;
                 entries = Some(entry_parser.finish()?);
             }
             _ => {
-                return Err(BatchApiError::invalid(format!(
+                return Err(RequestError::invalid(format!(
                     "unknown member {key:?}; entries belong in {{\"entries\":[…]}}"
                 )));
             }
         }
         Ok(())
     })?;
-    let (rows, invalid) = entries.ok_or_else(|| BatchApiError::invalid("entries is missing"))?;
+    let (rows, invalid) = entries.ok_or_else(|| RequestError::invalid("entries is missing"))?;
     insert.rows = rows;
     Ok((insert, invalid))
 }
@@ -97,13 +97,13 @@ pub(crate) fn parse_insert_partial(
 pub(super) fn for_each_member<'a>(
     body: &[u8],
     scanner: &mut JsonScanner<'a>,
-    mut visit: impl FnMut(&str, &mut JsonScanner<'a>) -> Result<(), BatchApiError>,
-) -> Result<(), BatchApiError> {
+    mut visit: impl FnMut(&str, &mut JsonScanner<'a>) -> Result<(), RequestError>,
+) -> Result<(), RequestError> {
     if scanner.peek() != Some(b'{') {
         // The request body does not start with `{` and will be rejected. Parse it only to choose the error: invalid
         // JSON, or valid JSON that is not an object.
         parse_span(body, JsonSpan { start: 0, end: body.len(), depth: 0 })?;
-        return Err(BatchApiError::invalid("the body must be a JSON object"));
+        return Err(RequestError::invalid("the body must be a JSON object"));
     }
     scanner.eat(b'{');
     let mut seen = HashSet::new();
@@ -113,7 +113,7 @@ pub(super) fn for_each_member<'a>(
             scanner.require(b':', "expected ':'").map_err(syntax_error)?;
             if let JsonValue::String(key) = key {
                 if seen.contains(&key) {
-                    return Err(BatchApiError::invalid(format!("duplicate member {key:?}")));
+                    return Err(RequestError::invalid(format!("duplicate member {key:?}")));
                 }
                 visit(&key, scanner)?;
                 seen.insert(key);
@@ -131,22 +131,22 @@ pub(super) fn for_each_member<'a>(
 pub(super) fn parse_idempotency_key(
     body: &[u8],
     scanner: &mut JsonScanner<'_>,
-) -> Result<Option<String>, BatchApiError> {
+) -> Result<Option<String>, RequestError> {
     match parse_span(body, scanner.value().map_err(syntax_error)?)? {
         JsonValue::Null => Ok(None),
         JsonValue::String(key) if (1..=MAX_KEY_CHARS).contains(&key.chars().count()) => Ok(Some(key)),
-        _ => Err(BatchApiError::invalid(format!("idempotencyKey must be a string of 1 to {MAX_KEY_CHARS} characters"))),
+        _ => Err(RequestError::invalid(format!("idempotencyKey must be a string of 1 to {MAX_KEY_CHARS} characters"))),
     }
 }
 
 /// Parses the JSON value at `span`. Error positions are byte offsets in `body`.
-pub(super) fn parse_span(body: &[u8], span: JsonSpan) -> Result<JsonValue, BatchApiError> {
+pub(super) fn parse_span(body: &[u8], span: JsonSpan) -> Result<JsonValue, RequestError> {
     json::parse(&body[span.start..span.end])
-        .map_err(|error| BatchApiError::invalid_json(format!("byte {}: {}", span.start + error.position, error.reason)))
+        .map_err(|error| RequestError::invalid_json(format!("byte {}: {}", span.start + error.position, error.reason)))
 }
 
-pub(super) fn syntax_error(error: JsonSyntaxError) -> BatchApiError {
-    BatchApiError::invalid_json(format!("byte {}: {}", error.at, error.message))
+pub(super) fn syntax_error(error: JsonSyntaxError) -> RequestError {
+    RequestError::invalid_json(format!("byte {}: {}", error.at, error.message))
 }
 
 /// Incremental parser that turns the `entries` array of an insert into canonical rows.
@@ -178,19 +178,19 @@ impl<'a> InsertEntriesParser<'a> {
     }
 
     /// Parses the JSON array at the scanner's position.
-    fn parse_array(&mut self, scanner: &mut JsonScanner<'_>) -> Result<(), BatchApiError> {
+    fn parse_array(&mut self, scanner: &mut JsonScanner<'_>) -> Result<(), RequestError> {
         scanner.eat(b'[');
         if scanner.eat(b']') {
-            return Err(BatchApiError::invalid("entries must not be empty"));
+            return Err(RequestError::invalid("entries must not be empty"));
         }
         loop {
             let span = scanner.value().map_err(syntax_error)?;
             let index = self.first + self.pending.len();
             if index == MAX_ENTRIES {
-                return Err(BatchApiError::too_large(format!("the batch exceeds the limit of {MAX_ENTRIES} entries")));
+                return Err(RequestError::too_large(format!("the batch exceeds the limit of {MAX_ENTRIES} entries")));
             }
             if span.end - span.start > MAX_ENTRY_BYTES {
-                return Err(BatchApiError::too_large(format!(
+                return Err(RequestError::too_large(format!(
                     "entry {index} exceeds the limit of {MAX_ENTRY_BYTES} bytes"
                 )));
             }
@@ -208,7 +208,7 @@ impl<'a> InsertEntriesParser<'a> {
 
     /// Parses the buffered JSON entries together, as if they were one WebSocket publish frame. If that fails, parses
     /// them one at a time to find the invalid ones.
-    fn parse_chunk(&mut self) -> Result<(), BatchApiError> {
+    fn parse_chunk(&mut self) -> Result<(), RequestError> {
         let (Some(first), Some(last)) = (self.pending.first(), self.pending.last()) else { return Ok(()) };
         let deep = self.pending.iter().any(|span| span.depth > MAX_ENTRY_LEVELS);
         self.chunk.clear();
@@ -222,21 +222,21 @@ impl<'a> InsertEntriesParser<'a> {
             _ => self.parse_individually()?,
         }
         if self.rows.body.len() > MAX_STORED_BYTES {
-            return Err(BatchApiError::too_large(format!(
+            return Err(RequestError::too_large(format!(
                 "the batch exceeds the limit of {MAX_STORED_BYTES} bytes once omitted columns are filled in"
             )));
         }
         self.first += self.pending.len();
         self.pending.clear();
         if self.failures.len() >= MAX_FAILURES {
-            return Err(BatchApiError::validation_failed(&self.failures[..MAX_FAILURES], true));
+            return Err(RequestError::validation_failed(&self.failures[..MAX_FAILURES], true));
         }
         Ok(())
     }
 
     /// Parses the buffered elements of an insert's `entries` array one at a time to find the invalid ones. Stops early
     /// at the limit on batch size or on reported errors.
-    fn parse_individually(&mut self) -> Result<(), BatchApiError> {
+    fn parse_individually(&mut self) -> Result<(), RequestError> {
         for (index, span) in self.pending.iter().enumerate() {
             if self.rows.body.len() > MAX_STORED_BYTES || self.failures.len() >= MAX_FAILURES {
                 break;
@@ -263,11 +263,11 @@ impl<'a> InsertEntriesParser<'a> {
         Ok(())
     }
 
-    fn finish(self) -> Result<(RowBatch, InvalidEntries), BatchApiError> {
+    fn finish(self) -> Result<(RowBatch, InvalidEntries), RequestError> {
         if self.rows.count() + self.failures.len() != self.first {
             // Defensive check that cannot trigger: every element of the request's `entries` array yields exactly one
             // row or one validation error.
-            return Err(BatchApiError::invalid_json("malformed entries array"));
+            return Err(RequestError::invalid_json("malformed entries array"));
         }
         Ok((self.rows, self.failures))
     }
@@ -282,16 +282,16 @@ fn append(rows: &mut RowBatch, more: &RowBatch) {
 /// Parses a small request body into a JSON object.
 ///
 /// # Errors
-/// 400 if the body is not a JSON object or has a duplicate top-level key.
-pub fn parse_json_object(body: &[u8]) -> Result<serde_json::Map<String, Value>, BatchApiError> {
-    let parsed = json::parse(body).map_err(|error| BatchApiError::invalid_json(error.to_string()))?;
+/// `Invalid` if the body is not a JSON object or has a duplicate top-level key.
+pub fn parse_json_object(body: &[u8]) -> Result<serde_json::Map<String, Value>, RequestError> {
+    let parsed = json::parse(body).map_err(|error| RequestError::invalid_json(error.to_string()))?;
     for_each_member(body, &mut JsonScanner::new(body), |_, scanner| scanner.value().map(|_| ()).map_err(syntax_error))?;
     // The body is parsed twice: the broker's strict parser decides what is valid JSON, and serde builds the tree that
     // callers need.
     match (parsed, json::deserialize(body)) {
         (JsonValue::Object(_), Ok(Value::Object(members))) => Ok(members),
-        (JsonValue::Object(_), Err(error)) => Err(BatchApiError::invalid(error.to_string())),
-        _ => Err(BatchApiError::invalid("the body must be a JSON object")),
+        (JsonValue::Object(_), Err(error)) => Err(RequestError::invalid(error.to_string())),
+        _ => Err(RequestError::invalid("the body must be a JSON object")),
     }
 }
 
@@ -310,7 +310,7 @@ mod tests {
         .expect("a schema")
     }
 
-    fn insert(body: &str) -> Result<ParsedInsertRequest, BatchApiError> {
+    fn insert(body: &str) -> Result<ParsedInsertRequest, RequestError> {
         parse_insert(body.as_bytes(), Some(&schema()), &mut PublishFrameParser::new())
     }
 

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use streamcast_proto::{redact_secrets, truncate_detail};
 
-/// The class of a [`BatchApiError`], from which a transport chooses its status.
+/// The class of a [`RequestError`], from which a transport chooses its status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
     /// The request is malformed.
@@ -35,7 +35,7 @@ pub enum ErrorKind {
 /// A refused or failed request: its class, a stable code, a message and optional details.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[error("{code}: {message}")]
-pub struct BatchApiError {
+pub struct RequestError {
     /// The class of the error.
     pub kind: ErrorKind,
     /// Stable machine-readable error code, in snake case.
@@ -46,13 +46,13 @@ pub struct BatchApiError {
     pub details: Option<Value>,
 }
 
-impl miette::Diagnostic for BatchApiError {
+impl miette::Diagnostic for RequestError {
     fn code<'a>(&'a self) -> Option<Box<dyn std::fmt::Display + 'a>> {
         Some(Box::new(self.code))
     }
 }
 
-impl BatchApiError {
+impl RequestError {
     /// Creates an error without details. The message is truncated, because it may quote client input.
     pub fn new(kind: ErrorKind, code: &'static str, message: impl Into<String>) -> Self {
         Self { kind, code, message: truncate_detail(&redact_secrets(&message.into())).into_owned(), details: None }
@@ -182,10 +182,10 @@ mod tests {
     #[test]
     fn envelope_omits_absent_details() {
         assert_eq!(
-            BatchApiError::invalid_cursor().body(),
+            RequestError::invalid_cursor().body(),
             r#"{"error":{"code":"invalid_cursor","message":"not a cursor of this stream"}}"#
         );
-        let failed = BatchApiError::validation_failed(&[(3, "no".to_owned())], false);
+        let failed = RequestError::validation_failed(&[(3, "no".to_owned())], false);
         assert_eq!(failed.kind, ErrorKind::Unprocessable);
         assert!(failed.body().contains(r#""details":{"failures":[{"index":3,"reason":"no"}],"truncated":false}"#));
     }

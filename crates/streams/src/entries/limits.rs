@@ -23,7 +23,7 @@ pub(crate) const MAX_KEY_CHARS: usize = 256;
 /// Maximum number of entries that one erasure removes.
 pub(crate) const MAX_ERASED_ENTRIES: usize = 100_000;
 
-/// Maximum number of invalid entries listed in a 422 response.
+/// Maximum number of invalid entries listed in a `Unprocessable` response.
 pub(crate) const MAX_FAILURES: usize = 100;
 
 /// Maximum number of rows in one page of a read.

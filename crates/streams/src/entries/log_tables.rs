@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::error::BatchApiError;
-use super::service::{BatchApiStreamHandle, HttpBatchApiBackend};
+use super::error::RequestError;
+use super::service::{DurableStream, StreamService};
 
 /// The current Iceberg metadata of one log.
 #[derive(Debug, Clone)]
@@ -16,14 +16,11 @@ pub struct LogTableMetadata {
     pub json: Bytes,
 }
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Returns the name and the log numbers of each of `streams`.
-    pub async fn log_numbers(
-        &self,
-        streams: Vec<Arc<BatchApiStreamHandle>>,
-    ) -> Result<Vec<(String, Vec<u64>)>, BatchApiError> {
+    pub async fn log_numbers(&self, streams: Vec<Arc<DurableStream>>) -> Result<Vec<(String, Vec<u64>)>, RequestError> {
         let manager = Arc::clone(&self.manager);
-        let read = move |stream: Arc<BatchApiStreamHandle>| {
+        let read = move |stream: Arc<DurableStream>| {
             Ok((stream.served.name.clone(), manager.log_numbers(stream.journal_id, &stream.served.name)?))
         };
         self.run_blocking(move || streams.into_iter().map(read).collect()).await
@@ -32,9 +29,9 @@ impl HttpBatchApiBackend {
     /// Returns the table metadata of the log `number`, or `None` if the stream has no such log.
     pub async fn log_table(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         number: u64,
-    ) -> Result<Option<LogTableMetadata>, BatchApiError> {
+    ) -> Result<Option<LogTableMetadata>, RequestError> {
         let (manager, id, name) = (Arc::clone(&self.manager), stream.journal_id, stream.served.name.clone());
         let table = self.run_store_io(stream, move || manager.log_table(id, &name, number)).await;
         // A migration or deletion during the read replaces the served stream.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use streamcast_auth::{PoolShare, QuotaAccount, SharedPool};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::error::BatchApiError;
+use super::error::RequestError;
 use super::limits::{MAX_QUEUE_WAIT, MAX_RESPONSE_MEMORY_WAIT, UNMETERED_RESPONSE_BYTES};
 
 /// Granularity of the memory budget: each permit of its semaphore stands for this many bytes.
@@ -38,8 +38,8 @@ impl MemoryBudget {
         Self { free: Arc::new(Semaphore::new(total_units)), total_units }
     }
 
-    /// Reserves `bytes`, waiting up to [`MAX_QUEUE_WAIT`]. Fails with 429 on timeout.
-    pub async fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, BatchApiError> {
+    /// Reserves `bytes`, waiting up to [`MAX_QUEUE_WAIT`]. Fails with `Busy` on timeout.
+    pub async fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, RequestError> {
         let units = self.units(bytes).max(1) as u32;
         match tokio::time::timeout(MAX_QUEUE_WAIT, Arc::clone(&self.free).acquire_many_owned(units)).await {
             Ok(Ok(permit)) => Ok(permit),
@@ -47,9 +47,9 @@ impl MemoryBudget {
         }
     }
 
-    /// Reserves `bytes` for data that is already in memory and so cannot wait. Fails with 429 if the budget is
+    /// Reserves `bytes` for data that is already in memory and so cannot wait. Fails with `Busy` if the budget is
     /// exhausted.
-    pub(crate) fn try_reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, BatchApiError> {
+    pub(crate) fn try_reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, RequestError> {
         Arc::clone(&self.free).try_acquire_many_owned(self.units(bytes) as u32).map_err(|_| memory_exhausted())
     }
 
@@ -95,14 +95,14 @@ impl GrowableMemoryReservation<'_> {
     /// single large row can cause.
     ///
     /// # Errors
-    /// 429 if the missing memory does not become available in time.
-    pub async fn finish(mut self, bytes: usize) -> Result<MemoryReservation, BatchApiError> {
+    /// `Busy` if the missing memory does not become available in time.
+    pub async fn finish(mut self, bytes: usize) -> Result<MemoryReservation, RequestError> {
         if bytes <= UNMETERED_RESPONSE_BYTES {
             return Ok(None);
         }
         let held = self.units_held();
         let needed = self.budget.units(bytes);
-        let busy = || BatchApiError::busy("too many large responses are being sent; retry later");
+        let busy = || RequestError::busy("too many large responses are being sent; retry later");
         if needed > held && bytes > self.share.max_size() {
             self.share.count_refusal();
             return Err(busy());
@@ -134,8 +134,8 @@ impl GrowableMemoryReservation<'_> {
 }
 
 /// The error for a request that cannot get its memory.
-pub fn memory_exhausted() -> BatchApiError {
-    BatchApiError::busy("too many large requests are in progress; retry later")
+pub fn memory_exhausted() -> RequestError {
+    RequestError::busy("too many large requests are in progress; retry later")
 }
 
 /// Shrinks a memory reservation to `bytes` and returns the excess to the memory budget.

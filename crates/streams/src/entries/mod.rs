@@ -1,7 +1,7 @@
 //! The transport-independent part of the batch API: cursors, inserts, validators, reads and erasures
 //! (`docs/reference/http-api.md`).
 //!
-//! [`HttpBatchApiBackend`] connects the pure parsing and rendering modules to the journal's writer and readers. Entries are
+//! [`StreamService`] connects the pure parsing and rendering modules to the journal's writer and readers. Entries are
 //! ordinary rows: an insert is appended like a publish frame, and a read is a replay.
 
 pub(crate) mod blocking;

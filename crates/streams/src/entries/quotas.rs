@@ -8,8 +8,8 @@ use streamcast_journal::{Command, CommandOutcome};
 use streamcast_session::SCHEMA_MEMORY_FACTOR;
 use streamcast_sys::{BudgetReservation, MemoryConsumer, WAITING_READER_BYTES};
 
-use super::error::BatchApiError;
-use super::service::HttpBatchApiBackend;
+use super::error::RequestError;
+use super::service::StreamService;
 use crate::ErrorKind;
 
 /// Member of an error's `details` with the value of its `Retry-After` header.
@@ -34,7 +34,7 @@ pub async fn wait_for_share(mut share: PoolShare, amount: usize, timeout: Durati
     Some(share)
 }
 
-impl From<QuotaExceeded> for BatchApiError {
+impl From<QuotaExceeded> for RequestError {
     fn from(exceeded: QuotaExceeded) -> Self {
         let QuotaExceeded { quota, limit, retry_after } = exceeded;
         let retry_after_s = (retry_after.as_secs_f64().ceil() as u64).max(1);
@@ -49,7 +49,8 @@ pub struct WaitingReaderPermit {
     _memory: BudgetReservation,
 }
 
-/// The rate limits of one insert. It is admitted while its client is within them, and charged as its size becomes known.
+/// The rate limits of one insert. It is admitted while its client is within them, and charged as its size becomes
+/// known.
 #[derive(Default)]
 pub struct InsertRateLimits(pub Option<QuotaAccount>);
 
@@ -77,12 +78,12 @@ impl InsertRateLimits {
     }
 }
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Admits a waiting reader, which also counts as a connection.
     ///
     /// # Errors
-    /// 429 at the client's quotas, or if the memory budget is exhausted.
-    pub fn admit_reader(&self, account: Option<QuotaAccount>) -> Result<WaitingReaderPermit, BatchApiError> {
+    /// `Busy` at the client's quotas, or if the memory budget is exhausted.
+    pub fn admit_reader(&self, account: Option<QuotaAccount>) -> Result<WaitingReaderPermit, RequestError> {
         let held_bytes =
             account.as_ref().map_or(0, |it| it.permits(Quota::WaitingReaders) as usize) * WAITING_READER_BYTES;
         let quotas = match account {
@@ -91,7 +92,7 @@ impl HttpBatchApiBackend {
         };
         if !self.process.memory.admits(MemoryConsumer::WaitingReaders, WAITING_READER_BYTES, held_bytes) {
             self.process.memory.count_refusals(MemoryConsumer::WaitingReaders, 1);
-            return Err(BatchApiError::busy("the memory budget for waiting readers is exhausted; retry later"));
+            return Err(RequestError::busy("the memory budget for waiting readers is exhausted; retry later"));
         }
         let memory = self.process.memory.reservation(MemoryConsumer::WaitingReaders);
         memory.grow(WAITING_READER_BYTES);
@@ -102,16 +103,17 @@ impl HttpBatchApiBackend {
     /// creation has ended. `schema_bytes` is the length of its schema's text.
     ///
     /// # Errors
-    /// 429 if the principal may create no more streams or memory is short, 503 if the journal cannot be written.
+    /// `Busy` if the principal may create no more streams or memory is short, `Unavailable` if the journal cannot be
+    /// written.
     pub async fn reserve_stream(
         &self,
         owner: Option<(&str, QuotaAccount)>,
         (name, schema_bytes): (&str, usize),
-    ) -> Result<Option<QuotaPermit>, BatchApiError> {
+    ) -> Result<Option<QuotaPermit>, RequestError> {
         let (memory, bytes) = (&self.process.memory, schema_bytes * SCHEMA_MEMORY_FACTOR);
         let out_of_memory = || {
             memory.count_refusals(MemoryConsumer::Schemas, 1);
-            BatchApiError::busy("the memory budget for schemas is exhausted; delete streams or retry later")
+            RequestError::busy("the memory budget for schemas is exhausted; delete streams or retry later")
         };
         if bytes > 0 && !memory.admits(MemoryConsumer::Schemas, bytes, bytes) {
             return Err(out_of_memory());

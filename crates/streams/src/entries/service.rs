@@ -1,4 +1,4 @@
-//! The batch API's shared state: stream lookup, resource limits and access to the writer.
+//! The service's shared state: stream lookup, resource limits and access to the writer.
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicI64;
@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use bytes::Bytes;
 use serde_json::json;
-use streamcast_columnar::ArrowRowFormat;
+use streamcast_columnar::{ArrowRowFormat, ColumnarError};
 use streamcast_journal::{
     AdminJob, Command, CommandOutcome, IdempotentRequestKind, JobSender, JournalError, JournalView, ReaderPoolHandle,
     StoredValidator, StreamAdminMetadataSnapshot, WriterJob,
@@ -16,11 +16,10 @@ use streamcast_proto::{DiagnosticDisplayExt as _, json};
 use streamcast_seek::SeekHandle;
 use streamcast_session::ServedStream;
 use streamcast_sys::ProcessState;
-use streamcast_table::ParquetCodecError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::blocking::{BlockingTaskLimiter, panic_error};
-use super::error::BatchApiError;
+use super::error::RequestError;
 use super::followers::FollowerRegistry;
 use super::limits::{
     INLINE_BODY_BYTES, MAX_COMPILING, MAX_CREATING, MAX_DELETING, MAX_LARGE_ERASURES, MAX_PARSING, MAX_REMOVING,
@@ -37,8 +36,8 @@ use super::write::fingerprint::RequestFingerprint;
 use super::write::purge::ErasedRowPurgeTasks;
 use crate::{ErrorKind, ServiceError, StreamManager, StreamRef};
 
-/// A served durable stream together with its batch API state (ids, validator, concurrency limits).
-pub struct BatchApiStreamHandle {
+/// A served durable stream together with its state in the service (ids, validator, concurrency limits).
+pub struct DurableStream {
     /// The broker's handle to the stream.
     pub served: Arc<ServedStream>,
     /// Numeric id of the stream in the journal.
@@ -50,7 +49,7 @@ pub struct BatchApiStreamHandle {
     retained: Arc<PerStreamSharedMetadata>,
     pub(super) commit_rate: CommitRateTracker,
     /// Arrow layout of the stream's columns. Computed on first use, because that is slow for deeply nested schemas.
-    pub(super) arrow: OnceLock<Result<ArrowRowFormat, ParquetCodecError>>,
+    pub(super) arrow: OnceLock<Result<ArrowRowFormat, ColumnarError>>,
     /// Counts the inserts that wait for this stream's Iceberg commit.
     pub(super) waiting_inserts: Arc<Semaphore>,
     /// Limits how many threads may run this stream's CEL row validator at once, so that one stream cannot occupy them
@@ -87,7 +86,7 @@ impl VersionedRowValidator {
     }
 }
 
-impl BatchApiStreamHandle {
+impl DurableStream {
     /// Returns true if the stream's tables and metadata are on a local file system.
     pub(super) fn is_local(&self) -> bool {
         self.served.metadata.as_ref().is_none_or(|(uri, _)| uri.starts_with("file://"))
@@ -157,8 +156,8 @@ impl BatchApiStreamHandle {
     }
 }
 
-/// The batch API of one broker: stream management, inserts, reads and erasures, independent of HTTP.
-pub struct HttpBatchApiBackend {
+/// The stream service of one broker: stream management, inserts, reads and erasures, whatever the transport.
+pub struct StreamService {
     /// Starts and stops the streams.
     pub manager: Arc<StreamManager>,
     pub(super) jobs: JobSender,
@@ -168,7 +167,7 @@ pub struct HttpBatchApiBackend {
     /// The clients that follow a stream as server-sent events.
     pub followers: Arc<FollowerRegistry>,
     pub(super) process: Arc<ProcessState>,
-    streams: RwLock<HashMap<u32, Arc<BatchApiStreamHandle>>>,
+    streams: RwLock<HashMap<u32, Arc<DurableStream>>>,
     pub(super) recorded: Mutex<StreamAdminMetadataSnapshot>,
     pub(super) purges: ErasedRowPurgeTasks,
     /// Memory budget for request bodies.
@@ -217,15 +216,15 @@ pub enum OperationPool<'a> {
     /// Waits for the maintenance of a stream's files.
     Delete,
     /// Waits for the disk or the bucket of this stream's tables.
-    Storage(&'a BatchApiStreamHandle),
+    Storage(&'a DurableStream),
 }
 
 /// Error for a command that yielded the outcome of another command, which would be a bug in the journal.
-pub(crate) fn unexpected_outcome(outcome: &CommandOutcome) -> BatchApiError {
-    BatchApiError::unavailable(format!("unexpected journal outcome: {outcome:?}"))
+pub(crate) fn unexpected_outcome(outcome: &CommandOutcome) -> RequestError {
+    RequestError::unavailable(format!("unexpected journal outcome: {outcome:?}"))
 }
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Creates the service. `recorded` is the batch API state loaded from the journal at startup. Bodies, parsed rows,
     /// responses and filters each get a memory budget of `budget_bytes`.
     #[must_use]
@@ -284,9 +283,10 @@ impl HttpBatchApiBackend {
     /// Looks up a stream by name or `str_` id.
     ///
     /// # Errors
-    /// 404 if it does not exist, 409 if it is not durable, 410 for the id of a deleted stream, 503 if it is not being
+    /// `NotFound` if it does not exist, `Conflict` if it is not durable, `Gone` for the id of a deleted stream,
+    /// `Unavailable` if it is not being
     /// served.
-    pub fn find(&self, name: &str) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
+    pub fn find(&self, name: &str) -> Result<Arc<DurableStream>, RequestError> {
         let catalog = self.manager.table();
         if let Some(uuid) = name::uuid_from_id(name) {
             let has_id = |stream: &&Arc<ServedStream>| stream.stream_id.as_ref() == Some(&uuid);
@@ -303,16 +303,16 @@ impl HttpBatchApiBackend {
                 recorded.names.get(&uuid).is_some_and(|name| catalog.is_reserved(name))
             };
             if catalog.entries().iter().any(|stream| has_id(&stream)) || is_held() {
-                return Err(BatchApiError::not_served());
+                return Err(RequestError::not_served());
             }
         }
         // Fall back to a lookup by name, because a stream in the configuration file can have a name that looks like a
         // `str_` id.
         let served = catalog.find(name).filter(|stream| !(catalog.limits.hidden)(&stream.name));
         let absent = || match self.manager.failure(name) {
-            Some(reason) => BatchApiError::unavailable(format!("the stream is out of service; retry later: {reason}")),
-            None if catalog.is_reserved(name) => BatchApiError::not_served(),
-            None => BatchApiError::stream_not_found(name),
+            Some(reason) => RequestError::unavailable(format!("the stream is out of service; retry later: {reason}")),
+            None if catalog.is_reserved(name) => RequestError::not_served(),
+            None => RequestError::stream_not_found(name),
         };
         self.stream(served.ok_or_else(absent)?)
     }
@@ -336,13 +336,13 @@ impl HttpBatchApiBackend {
     /// Checks that a stream looked up earlier is still being served.
     ///
     /// # Errors
-    /// 410 if it was deleted, 503 if it was stopped.
-    pub fn check_served(&self, stream: &BatchApiStreamHandle) -> Result<(), BatchApiError> {
+    /// `Gone` if it was deleted, `Unavailable` if it was stopped.
+    pub fn check_served(&self, stream: &DurableStream) -> Result<(), RequestError> {
         let catalog = self.manager.table();
         if catalog.find(&stream.served.name).is_some_and(|served| Arc::ptr_eq(served, &stream.served)) {
             return Ok(());
         }
-        Err(self.deleted_error(&stream.id).unwrap_or_else(BatchApiError::not_served))
+        Err(self.deleted_error(&stream.id).unwrap_or_else(RequestError::not_served))
     }
 
     /// Makes inserts use a validator that the journal has stored. If it is not `compiled`, the next insert compiles it.
@@ -369,35 +369,35 @@ impl HttpBatchApiBackend {
     }
 
     /// Drops the cached state of the stream with this journal id, and returns its handle if it had one.
-    pub(super) fn forget(&self, journal_id: u32) -> Option<Arc<BatchApiStreamHandle>> {
+    pub(super) fn forget(&self, journal_id: u32) -> Option<Arc<DurableStream>> {
         let stream = self.streams.write().unwrap_or_else(PoisonError::into_inner).remove(&journal_id);
         self.recorded.lock().unwrap_or_else(PoisonError::into_inner).validators.remove(&journal_id);
         stream
     }
 
-    /// Returns the 410 error for `id` if that stream has been deleted.
+    /// Returns the `Gone` error for `id` if that stream has been deleted.
     #[must_use]
-    pub fn deleted_error(&self, id: &str) -> Option<BatchApiError> {
+    pub fn deleted_error(&self, id: &str) -> Option<RequestError> {
         let uuid = name::uuid_from_id(id)?;
         let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
         // Use the latest deletion record: the stream may have been deleted, restored from a backup and deleted again.
         let deleted = recorded.deleted.iter().rfind(|deleted| deleted.stream_id == uuid)?;
         let state = if deleted.purged_us.is_some() { "deleted" } else { "deleting" };
-        Some(BatchApiError::deleted(id).with_details(json!({"id": id, "name": deleted.name, "state": state})))
+        Some(RequestError::deleted(id).with_details(json!({"id": id, "name": deleted.name, "state": state})))
     }
 
     /// Returns all served durable streams, sorted by name.
     #[must_use]
-    pub fn list(&self) -> Vec<Arc<BatchApiStreamHandle>> {
+    pub fn list(&self) -> Vec<Arc<DurableStream>> {
         let catalog = self.manager.table();
         let names = catalog.listed_names.iter().filter_map(|name| catalog.find(name));
         names.filter_map(|served| self.stream(served).ok()).collect()
     }
 
-    pub(super) fn stream(&self, served: &Arc<ServedStream>) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
+    pub(super) fn stream(&self, served: &Arc<ServedStream>) -> Result<Arc<DurableStream>, RequestError> {
         let (Some(journal_id), Some(stream_id)) = (served.journal_id, &served.stream_id) else {
             let message = format!("stream {:?} is not durable; the batch API needs a durable stream", served.name);
-            return Err(BatchApiError::new(ErrorKind::Conflict, "stream_not_durable", message));
+            return Err(RequestError::new(ErrorKind::Conflict, "stream_not_durable", message));
         };
         let known = self.streams.read().unwrap_or_else(PoisonError::into_inner).get(&journal_id).cloned();
         let retained = match known {
@@ -412,7 +412,7 @@ impl HttpBatchApiBackend {
         // Another thread may have cached a handle for this stream while the lock was released. If so, reuse its row
         // validator and hole count, so that all handles see the same updates.
         let retained = known.get(&journal_id).map_or(retained, |stream| Arc::clone(&stream.retained));
-        let stream = Arc::new(BatchApiStreamHandle {
+        let stream = Arc::new(DurableStream {
             served: Arc::clone(served),
             journal_id,
             id: name::id_from_uuid(stream_id),
@@ -447,8 +447,8 @@ impl HttpBatchApiBackend {
     /// body is in use.
     ///
     /// # Errors
-    /// 429 if the memory does not become available in time.
-    pub async fn reserve_body_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, BatchApiError> {
+    /// `Busy` if the memory does not become available in time.
+    pub async fn reserve_body_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, RequestError> {
         self.body_budget.reserve(bytes).await
     }
 
@@ -457,7 +457,7 @@ impl HttpBatchApiBackend {
         &self,
         operation: IdempotentRequestKind,
         body: Bytes,
-    ) -> Result<Option<RequestFingerprint>, BatchApiError> {
+    ) -> Result<Option<RequestFingerprint>, RequestError> {
         let inline = body.len() <= INLINE_BODY_BYTES;
         let sign = move || Ok(RequestFingerprint::of(operation, &body));
         if inline { sign() } else { self.run_blocking(sign).await }
@@ -466,11 +466,11 @@ impl HttpBatchApiBackend {
     /// Runs CPU-bound `work` on the parsing pool instead of the HTTP thread.
     ///
     /// # Errors
-    /// Any error of `work`, or 500 if it panics.
+    /// Any error of `work`, or `Internal` if it panics.
     pub async fn run_blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce() -> Result<T, BatchApiError> + Send + 'static,
-    ) -> Result<T, BatchApiError> {
+        work: impl FnOnce() -> Result<T, RequestError> + Send + 'static,
+    ) -> Result<T, RequestError> {
         self.parse_pool.run(work).await
     }
 
@@ -498,9 +498,9 @@ impl HttpBatchApiBackend {
     /// unresponsive bucket does not delay local streams.
     pub(super) async fn run_store_io<T: Send + 'static>(
         &self,
-        stream: &BatchApiStreamHandle,
-        work: impl FnOnce() -> Result<T, BatchApiError> + Send + 'static,
-    ) -> Result<T, BatchApiError> {
+        stream: &DurableStream,
+        work: impl FnOnce() -> Result<T, RequestError> + Send + 'static,
+    ) -> Result<T, RequestError> {
         let pool = if stream.is_local() { &self.disk_pool } else { &self.bucket_pool };
         pool.run(work).await
     }
@@ -508,8 +508,8 @@ impl HttpBatchApiBackend {
     /// Runs `work` to completion even if the request is cancelled, so that in-memory state stays consistent with the
     /// disk.
     pub(super) async fn run_detached<T: Send + 'static>(
-        work: impl Future<Output = Result<T, BatchApiError>> + Send + 'static,
-    ) -> Result<T, BatchApiError> {
+        work: impl Future<Output = Result<T, RequestError>> + Send + 'static,
+    ) -> Result<T, RequestError> {
         tokio::spawn(work).await.unwrap_or_else(|error| Err(panic_error(&error)))
     }
 
@@ -517,7 +517,7 @@ impl HttpBatchApiBackend {
     pub(super) async fn query<T: Send + 'static>(
         &self,
         work: impl FnOnce(&JournalView<'_>) -> Result<T, JournalError> + Send + 'static,
-    ) -> Result<T, BatchApiError> {
+    ) -> Result<T, RequestError> {
         let (sender, receiver) = oneshot::channel();
         // The HTTP request may have been cancelled, so ignore a closed reply channel.
         self.run_admin_job(AdminJob::task(move |writer| drop(sender.send(work(writer)))), receiver).await
@@ -525,7 +525,7 @@ impl HttpBatchApiBackend {
 
     /// Returns `error` for a request whose idempotency key has no receipt here. If the error is final, first confirms
     /// that this node still leads its replication group, because a later leader may have the receipt.
-    pub(super) async fn refuse_without_receipt(&self, error: BatchApiError) -> BatchApiError {
+    pub(super) async fn refuse_without_receipt(&self, error: RequestError) -> RequestError {
         if error.kind == ErrorKind::Unavailable {
             return error;
         }
@@ -539,7 +539,7 @@ impl HttpBatchApiBackend {
         &self,
         command: Command,
         permit: Option<OwnedSemaphorePermit>,
-    ) -> Result<CommandOutcome, BatchApiError> {
+    ) -> Result<CommandOutcome, RequestError> {
         let (sender, receiver) = oneshot::channel();
         let reply = move |outcome| {
             drop(permit);
@@ -553,21 +553,21 @@ impl HttpBatchApiBackend {
         &self,
         job: AdminJob,
         receiver: oneshot::Receiver<Result<T, JournalError>>,
-    ) -> Result<T, BatchApiError> {
-        self.jobs.send(WriterJob::Admin(job)).map_err(|_| BatchApiError::unavailable("the broker is shutting down"))?;
+    ) -> Result<T, RequestError> {
+        self.jobs.send(WriterJob::Admin(job)).map_err(|_| RequestError::unavailable("the broker is shutting down"))?;
         match receiver.await {
             Ok(Ok(done)) => Ok(done),
             Ok(Err(error)) => {
                 tracing::error!(error = %error.coded(), help = error.help_text(), "journal command failed");
-                Err(BatchApiError::unavailable(error.coded().to_string()))
+                Err(RequestError::unavailable(error.coded().to_string()))
             }
-            Err(_) => Err(BatchApiError::unavailable("the broker is shutting down")),
+            Err(_) => Err(RequestError::unavailable("the broker is shutting down")),
         }
     }
 
     /// Runs all steps of `command`. Only one such step enters the writer's queue at a time, so that an append never
     /// waits behind many fsyncs.
-    pub(super) async fn run_write_command(&self, mut command: Command) -> Result<CommandOutcome, BatchApiError> {
+    pub(super) async fn run_write_command(&self, mut command: Command) -> Result<CommandOutcome, RequestError> {
         loop {
             let permit = Arc::clone(&self.write_permit).acquire_owned().await.ok();
             match self.run_command(command, permit).await? {

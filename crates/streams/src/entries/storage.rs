@@ -9,7 +9,7 @@ use streamcast_lake::MaintenanceError;
 use streamcast_proto::{CompiledFilter, DiagnosticDisplayExt as _};
 use streamcast_session::ServedStream;
 
-use super::error::BatchApiError;
+use super::error::RequestError;
 use super::log_tables::LogTableMetadata;
 use super::write::retention::RetentionStatus;
 use crate::StreamManager;
@@ -22,9 +22,9 @@ impl StreamManager {
         stream: u32,
         filter: Arc<CompiledFilter>,
         limit: usize,
-    ) -> Result<Vec<i64>, BatchApiError> {
+    ) -> Result<Vec<i64>, RequestError> {
         self.lake().find_unreplayable(stream, filter, limit).map_err(|error| match error {
-            MaintenanceError::StreamNotRegistered(_) => BatchApiError::not_served(),
+            MaintenanceError::StreamNotRegistered(_) => RequestError::not_served(),
             error => storage_failed(&error),
         })
     }
@@ -36,10 +36,10 @@ impl StreamManager {
         stream: u32,
         end: i64,
         until: Instant,
-    ) -> Option<BoxFuture<'static, Result<(), BatchApiError>>> {
+    ) -> Option<BoxFuture<'static, Result<(), RequestError>>> {
         let published = self.lake().wait_until_published(stream, end, until)?;
         let published = published.map_err(|error| {
-            BatchApiError::unavailable(format!(
+            RequestError::unavailable(format!(
                 "the entries are committed but not yet published to the table; retry with the same idempotency key: {}",
                 error.coded()
             ))
@@ -53,10 +53,10 @@ impl StreamManager {
         self.replication.as_ref().map_or(in_files, |log| in_files.min(log.trimmed_through(stream)))
     }
 
-    pub(super) fn retention(&self, stream: &ServedStream) -> Result<RetentionStatus, BatchApiError> {
+    pub(super) fn retention(&self, stream: &ServedStream) -> Result<RetentionStatus, RequestError> {
         let metadata_store = self.lake().storage().metadata_store(&stream.name);
         let current = self.lake().block_on(metadata_store.current()).map_err(|error| storage_failed(&error))?;
-        let missing = || BatchApiError::unavailable(format!("the metadata of stream {:?} is missing", stream.name));
+        let missing = || RequestError::unavailable(format!("the metadata of stream {:?} is missing", stream.name));
         let metadata = current.ok_or_else(missing)?.metadata;
         let first = metadata.sealed_logs.first().map_or(metadata.live_log.start_offset, |log| log.start_offset);
         Ok(RetentionStatus {
@@ -68,7 +68,7 @@ impl StreamManager {
     }
 
     /// The numbers of a stream's logs, ascending; the first log ever has number 1.
-    pub(super) fn log_numbers(&self, stream: u32, name: &str) -> Result<Vec<u64>, BatchApiError> {
+    pub(super) fn log_numbers(&self, stream: u32, name: &str) -> Result<Vec<u64>, RequestError> {
         self.lake().log_numbers(stream, name).map_err(|error| storage_failed(&error))
     }
 
@@ -77,13 +77,13 @@ impl StreamManager {
         stream: u32,
         name: &str,
         number: u64,
-    ) -> Result<Option<LogTableMetadata>, BatchApiError> {
+    ) -> Result<Option<LogTableMetadata>, RequestError> {
         let table = self.lake().log_table_metadata(stream, name, number).map_err(|error| storage_failed(&error))?;
         Ok(table.map(|(location, json)| LogTableMetadata { location, json }))
     }
 }
 
-fn storage_failed(error: &dyn Diagnostic) -> BatchApiError {
+fn storage_failed(error: &dyn Diagnostic) -> RequestError {
     tracing::error!(error = %error.coded(), help = error.help_text(), "cannot access a stream's metadata or files");
-    BatchApiError::unavailable(error.coded().to_string())
+    RequestError::unavailable(error.coded().to_string())
 }

@@ -21,7 +21,7 @@ use streamcast_sys::BudgetReservation;
 use self::memory::ValidatorMemory;
 use self::pattern::CompiledRegexes;
 use super::body::InvalidEntries;
-use super::error::BatchApiError;
+use super::error::RequestError;
 use super::limits::{MAX_FAILURES, VALIDATOR_STACK_BYTES};
 use crate::ErrorKind;
 
@@ -140,21 +140,21 @@ impl CelValidator {
     /// slow-to-compile regexes are rejected.
     ///
     /// # Errors
-    /// 400 `invalid_validator` with the reason, or 429 if memory is short.
-    pub(crate) fn compile_new(source: &str, memory: &Arc<ValidatorMemory>) -> Result<Self, BatchApiError> {
+    /// `Invalid` `invalid_validator` with the reason, or `Busy` if memory is short.
+    pub(crate) fn compile_new(source: &str, memory: &Arc<ValidatorMemory>) -> Result<Self, RequestError> {
         Self::compile_with(source, true, memory)
     }
 
     /// Compiles a validator that was accepted earlier and loaded from the journal.
     ///
     /// # Errors
-    /// 400 `invalid_validator` with the reason, or 429 if memory is short.
-    pub(crate) fn compile_stored(source: &str, memory: &Arc<ValidatorMemory>) -> Result<Self, BatchApiError> {
+    /// `Invalid` `invalid_validator` with the reason, or `Busy` if memory is short.
+    pub(crate) fn compile_stored(source: &str, memory: &Arc<ValidatorMemory>) -> Result<Self, RequestError> {
         Self::compile_with(source, false, memory)
     }
 
-    fn compile_with(source: &str, is_new: bool, memory: &Arc<ValidatorMemory>) -> Result<Self, BatchApiError> {
-        let invalid = |reason: String| BatchApiError::new(ErrorKind::Invalid, "invalid_validator", reason);
+    fn compile_with(source: &str, is_new: bool, memory: &Arc<ValidatorMemory>) -> Result<Self, RequestError> {
+        let invalid = |reason: String| RequestError::new(ErrorKind::Invalid, "invalid_validator", reason);
         if source.len() > MAX_EXPRESSION_BYTES {
             return Err(invalid(format!("the validator is longer than {MAX_EXPRESSION_BYTES} bytes")));
         }
@@ -225,11 +225,11 @@ impl CelValidator {
     /// Evaluates the validator for each canonical row, stopping after [`MAX_FAILURES`] failures.
     ///
     /// # Errors
-    /// 422 listing the failed entries, 429 if memory is short, or 503 if `deadline` passes.
-    pub(crate) fn check(&self, rows: &RowBatch, deadline: Instant) -> Result<(), BatchApiError> {
+    /// `Unprocessable` listing the failed entries, `Busy` if memory is short, or `Unavailable` if `deadline` passes.
+    pub(crate) fn check(&self, rows: &RowBatch, deadline: Instant) -> Result<(), RequestError> {
         match self.find_failures(rows, deadline)? {
             (failures, _) if failures.is_empty() => Ok(()),
-            (failures, more) => Err(BatchApiError::validation_failed(&failures, more)),
+            (failures, more) => Err(RequestError::validation_failed(&failures, more)),
         }
     }
 
@@ -257,7 +257,8 @@ impl CelValidator {
         pattern::with_patterns(&self.patterns, deadline, || rows.enumerate().rev().find_map(check))
     }
 
-    /// Builds the 422 error for a batch whose `invalid` entries violate the schema, adding those of the remaining
+    /// Builds the `Unprocessable` error for a batch whose `invalid` entries violate the schema, adding those of the
+    /// remaining
     /// `rows` that fail the validator.
     #[must_use]
     pub(crate) fn combined_error(
@@ -265,18 +266,18 @@ impl CelValidator {
         rows: &RowBatch,
         invalid: InvalidEntries,
         deadline: Instant,
-    ) -> BatchApiError {
+    ) -> RequestError {
         match this {
             Some(validator) => validator.merge_failures(rows, invalid, deadline),
-            None => BatchApiError::validation_failed(&invalid, false),
+            None => RequestError::validation_failed(&invalid, false),
         }
     }
 
-    fn merge_failures(&self, rows: &RowBatch, invalid: InvalidEntries, deadline: Instant) -> BatchApiError {
+    fn merge_failures(&self, rows: &RowBatch, invalid: InvalidEntries, deadline: Instant) -> RequestError {
         let (failing, mut more) = match self.find_failures(rows, deadline) {
             Ok(found) => found,
             // If the CEL validator times out, report only the schema violations found earlier.
-            Err(_) => return BatchApiError::validation_failed(&invalid, true),
+            Err(_) => return RequestError::validation_failed(&invalid, true),
         };
         // The validator saw only the entries that passed the schema check. Map its row indexes back to batch indexes by
         // counting the rejected entries before each.
@@ -292,21 +293,21 @@ impl CelValidator {
         failures.sort_by_key(|(index, _)| *index);
         more |= failures.len() > MAX_FAILURES;
         failures.truncate(MAX_FAILURES);
-        BatchApiError::validation_failed(&failures, more)
+        RequestError::validation_failed(&failures, more)
     }
 
     /// Evaluates the CEL validator on `rows`. Returns the indexes and reasons of up to [`MAX_FAILURES`] rejected rows,
     /// and true if it stopped before checking all rows.
-    fn find_failures(&self, rows: &RowBatch, deadline: Instant) -> Result<(InvalidEntries, bool), BatchApiError> {
+    fn find_failures(&self, rows: &RowBatch, deadline: Instant) -> Result<(InvalidEntries, bool), RequestError> {
         let _caches = self.reserve_regex_caches()?;
         pattern::with_patterns(&self.patterns, deadline, || self.check_rows(rows, deadline))
     }
 
-    fn reserve_regex_caches(&self) -> Result<Option<BudgetReservation>, BatchApiError> {
+    fn reserve_regex_caches(&self) -> Result<Option<BudgetReservation>, RequestError> {
         self.complexity.uses_regex.then(|| self.memory.reserve(pattern::matching_bytes(&self.patterns))).transpose()
     }
 
-    fn check_rows(&self, rows: &RowBatch, deadline: Instant) -> Result<(InvalidEntries, bool), BatchApiError> {
+    fn check_rows(&self, rows: &RowBatch, deadline: Instant) -> Result<(InvalidEntries, bool), RequestError> {
         let context = Context::with_env(Arc::clone(&ENVIRONMENT));
         let mut failures = Vec::new();
         for (index, row) in rows.iter().enumerate() {
@@ -314,7 +315,7 @@ impl CelValidator {
             // Check the deadline before the result, so that an evaluation that ran out of time is not reported as an
             // invalid entry.
             if Instant::now() > deadline {
-                return Err(BatchApiError::unavailable("validation timed out; send smaller batches"));
+                return Err(RequestError::unavailable("validation timed out; send smaller batches"));
             }
             if let Err(reason) = checked {
                 failures.push((index, reason));
@@ -328,7 +329,7 @@ impl CelValidator {
     }
 
     /// Returns the verdict on one row, or fails if the memory to evaluate it is not available.
-    fn check_row(&self, context: &Context<'_, '_>, row: &[u8]) -> Result<Result<(), String>, BatchApiError> {
+    fn check_row(&self, context: &Context<'_, '_>, row: &[u8]) -> Result<Result<(), String>, RequestError> {
         let entry = match json::parse(row) {
             Ok(entry) => entry,
             Err(error) => return Ok(Err(error.to_string())),
@@ -528,11 +529,11 @@ fn entry_member(expression: &IdedExpr) -> Option<Vec<String>> {
 /// # Errors
 /// Those of `work`, or if the thread cannot be started.
 pub(crate) fn with_validator_stack<T: Send>(
-    work: impl FnOnce() -> Result<T, BatchApiError> + Send,
-) -> Result<T, BatchApiError> {
+    work: impl FnOnce() -> Result<T, RequestError> + Send,
+) -> Result<T, RequestError> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().stack_size(VALIDATOR_STACK_BYTES).spawn_scoped(scope, work);
-        let thread = thread.map_err(|error| BatchApiError::unavailable(format!("cannot start a thread: {error}")))?;
+        let thread = thread.map_err(|error| RequestError::unavailable(format!("cannot start a thread: {error}")))?;
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }

@@ -1,7 +1,7 @@
 //! Failed streams: those that are out of service because their storage cannot be used.
 //!
 //! A stream fails if it cannot be opened, at startup or later, or if its directory hangs while it is served. Its name
-//! stays reserved, so clients get close code 1001 or status 503 and retry. A supervisor thread finds hung directories
+//! stays reserved, so clients are told to retry. A supervisor thread finds hung directories
 //! and reopens failed streams.
 
 use std::collections::{BTreeMap, HashSet};

@@ -13,7 +13,8 @@ use super::lake_setup::maintenance_settings;
 use super::stream_manager::StreamManager;
 use crate::error::ServiceError;
 
-/// Returns the up-to-date journal record of a stream about to be served. Completes the recovery that startup skips for a
+/// Returns the up-to-date journal record of a stream about to be served. Completes the recovery that startup skips for
+/// a
 /// failed stream, such as a migration that the journal could not record on a full disk.
 pub(crate) fn current_record(
     streams: &StreamManager,
@@ -56,7 +57,8 @@ fn catch_up(
     Ok((record, current))
 }
 
-/// Replays a stopped stream from its first offset to its end, as a subscriber would. Returns the number of rows, and the
+/// Replays a stopped stream from its first offset to its end, as a subscriber would. Returns the number of rows, and
+/// the
 /// stored JSON of the row at `offset` if there is one.
 pub(crate) fn scan_history(
     streams: &StreamManager,

@@ -110,7 +110,8 @@ impl StreamManager {
         })
     }
 
-    /// Releases what a lifecycle operation has left of a stream that is not served: its maintenance state, and the local
+    /// Releases what a lifecycle operation has left of a stream that is not served: its maintenance state, and the
+    /// local
     /// copies of its finished logs' files. The caller holds the name lock.
     pub(crate) fn unregister_unserved(&self, name: &str) {
         if self.find(name).is_none()
@@ -124,7 +125,7 @@ impl StreamManager {
     }
 
     /// Stops serving a stream, runs `work`, and serves the stream again, whatever the outcome. Its clients are closed
-    /// with 1001, and get that code or 503 until then. The caller holds the name lock.
+    /// with 1001, and are told to retry until then. The caller holds the name lock.
     ///
     /// # Errors
     /// The first error of stopping the stream, of `work`, or of serving the stream again.
@@ -200,7 +201,8 @@ impl StreamManager {
         self.start_locked(&declared, None).map(drop)
     }
 
-    /// Starts serving a stream of the control API, and keeps its settings for [`Self::start_declared`]. The caller holds
+    /// Starts serving a stream of the control API, and keeps its settings for [`Self::start_declared`]. The caller
+    /// holds
     /// the name lock.
     pub(super) fn start_managed(&self, declared: StreamConfig) -> Result<Arc<ServedStream>, ServiceError> {
         let served = self.start_locked(&declared, None)?;

@@ -1,6 +1,7 @@
 //! Replicas: the streams that a follower serves from its own journal.
 //!
-//! A replica has subscribers only, and no files or tables. It is optional, because the leader serves any stream that has
+//! A replica has subscribers only, and no files or tables. It is optional, because the leader serves any stream that
+//! has
 //! none. When the follower is promoted, each stream takes the place of its replica and keeps the subscribers.
 
 use std::collections::{BTreeSet, HashMap};
@@ -178,7 +179,8 @@ impl StreamManager {
         self.on_writer(move |writer| ids.into_iter().for_each(|id| writer.detach(id)))
     }
 
-    /// Recovers all streams after the tables were taken over, loads the registry, and starts the streams that it does not
+    /// Recovers all streams after the tables were taken over, loads the registry, and starts the streams that it does
+    /// not
     /// declare. One that cannot be opened is marked as failed.
     ///
     /// # Errors

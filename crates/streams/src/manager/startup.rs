@@ -63,7 +63,8 @@ impl StartupFailures {
         Self(map_in_parallel(&streams, probe).into_iter().flatten().collect())
     }
 
-    /// Completes the interrupted bulk loads and restores of the streams that have not failed, and claims their ownership.
+    /// Completes the interrupted bulk loads and restores of the streams that have not failed, and claims their
+    /// ownership.
     ///
     /// # Errors
     /// Any error that is not a storage fault of one stream.

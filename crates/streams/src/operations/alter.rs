@@ -15,9 +15,9 @@ use super::validator::compile_validator;
 use crate::entries::service::unexpected_outcome;
 use crate::entries::validator::CelValidator;
 use crate::manager::build::check_key;
-use crate::{HttpBatchApiBackend, ServiceError};
+use crate::{ServiceError, StreamService};
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Changes a stream's key, its validator or both. A new key restarts the stream, whose clients must reconnect.
     /// `stream_id` is as in [`StreamRef`].
     ///

@@ -6,7 +6,7 @@ use streamcast_session::ServedStream;
 
 use super::error::{RejectedOperation, not_found};
 use super::report::AppendedRows;
-use crate::{HttpBatchApiBackend, ServiceError};
+use crate::{ServiceError, StreamService};
 
 /// Time that an `append` waits for the slowest subscriber to read a row. A subscriber that stalls for longer is left to
 /// the stream's backlog limit, so that it cannot block a load.
@@ -15,7 +15,7 @@ const STALLED_SUBSCRIBER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a waiting `append` checks the subscribers' backlog.
 const BACKLOG_POLL: Duration = Duration::from_millis(2);
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Commits `rows` to a served stream once its subscribers have room for them.
     ///
     /// # Errors

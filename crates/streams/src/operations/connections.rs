@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use streamcast_session::{ConnectionSummary, GlobalConnectionId};
 
 use super::error::{RejectedOperation, not_found};
-use crate::{HttpBatchApiBackend, ServiceError};
+use crate::{ServiceError, StreamService};
 
 /// Maximum number of connections in one listing.
 const MAX_LISTED_CONNECTIONS: usize = 1_000;
@@ -43,7 +43,7 @@ impl From<ConnectionSummary> for ListedConnection {
     }
 }
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Lists the WebSocket connections and event streams of one or all streams.
     pub(super) fn connections(&self, stream: Option<&str>) -> Result<ConnectionList, ServiceError> {
         if let Some(name) = stream.filter(|name| self.manager.find(name).is_none()) {

@@ -11,7 +11,7 @@ use super::error::{RejectedOperation, not_found};
 use super::report::LiveLogChange;
 use crate::error::ServiceError;
 use crate::manager::stream_manager::StreamManager;
-use crate::{HttpBatchApiBackend, StreamRegistryRecord, read_declaration, read_declarations, sync_declaration};
+use crate::{StreamRegistryRecord, StreamService, read_declaration, read_declarations, sync_declaration};
 
 /// The admin operations on one data root. The caller has locked the data root, or in a running broker the name of the
 /// stream that it changes.
@@ -19,7 +19,7 @@ pub(super) struct StreamOperations<'a, J> {
     pub config: &'a BrokerConfig,
     pub root: &'a mut DataRoot<J>,
     /// The broker that serves the data root, if one does.
-    pub broker: Option<&'a Arc<HttpBatchApiBackend>>,
+    pub broker: Option<&'a Arc<StreamService>>,
 }
 
 /// Reads the declarations that were made through the control API.

@@ -17,7 +17,7 @@ use super::service::Locking;
 use crate::error::ServiceError;
 use crate::manager::stream_manager::{NewStreamValidator, StreamManager};
 use crate::manager::{build, cleanup};
-use crate::{CreateStreamArgs, HttpBatchApiBackend};
+use crate::{CreateStreamArgs, StreamService};
 
 /// Checks the name, schema and sort order of a new stream, and returns its declaration. Needs no data root, so that an
 /// invalid request leaves none behind.
@@ -62,7 +62,7 @@ pub enum IfExists {
     Refuse,
 }
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Creates a durable stream and serves it. An existing stream is never changed.
     ///
     /// # Errors

@@ -14,7 +14,7 @@ use super::service::{Locking, StreamRef};
 use crate::error::ServiceError;
 use crate::manager::cleanup;
 use crate::manager::probe::{OPEN_PROBE_TIMEOUT, check_responsive};
-use crate::{HttpBatchApiBackend, StreamRegistryRecord};
+use crate::{StreamRegistryRecord, StreamService};
 
 /// The treatment of a stream that is declared through the control API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub enum IfDeclared {
     Refuse,
 }
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Deletes a stream in any state, and removes its storage in the background. Calls `on_recorded` as soon as the
     /// deletion is durable, and then waits for running work on the stream's files.
     ///

@@ -7,9 +7,9 @@ use streamcast_journal::JournalAccess;
 use super::context::StreamOperations;
 use super::report::FlushedStream;
 use super::service::{Locking, StreamRef};
-use crate::{HttpBatchApiBackend, ServiceError};
+use crate::{ServiceError, StreamService};
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Publishes all rows of a stream to its table. With `evict`, also removes their local copies.
     ///
     /// # Errors

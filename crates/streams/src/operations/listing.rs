@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_config::{BrokerConfig, StreamConfig};
 use streamcast_journal::JournalAccess;

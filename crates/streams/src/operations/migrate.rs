@@ -15,13 +15,14 @@ use super::request::MigrateArgs;
 use super::schema_change::{describe_rejections, find_lost_column};
 use super::service::{Locking, StreamRef};
 use super::validator::check_stored_validator;
-use crate::{HttpBatchApiBackend, ServiceError};
+use crate::{ServiceError, StreamService};
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Starts a new log with another schema or sort order. `stream_id` is as in [`StreamRef`].
     ///
     /// # Errors
-    /// Fails if the schema is invalid, changes a column's type, lacks a column that the key or the validator uses, or was
+    /// Fails if the schema is invalid, changes a column's type, lacks a column that the key or the validator uses, or
+    /// was
     /// evidently derived from an outdated one.
     pub fn migrate(
         self: &Arc<Self>,

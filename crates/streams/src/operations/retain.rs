@@ -10,9 +10,9 @@ use super::context::StreamOperations;
 use super::error::RejectedOperation;
 use super::report::{RetainedStream, RetentionPreview};
 use super::service::{Locking, StreamRef};
-use crate::{HttpBatchApiBackend, ServiceError};
+use crate::{ServiceError, StreamService};
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Changes a stream's retention limits. With `dry_run`, only reports what would expire.
     ///
     /// # Errors

@@ -9,9 +9,9 @@ use super::context::StreamOperations;
 use super::error::not_found;
 use super::report::{LiveLogChange, RetiredStream};
 use super::service::{Locking, StreamRef};
-use crate::{HttpBatchApiBackend, ServiceError};
+use crate::{ServiceError, StreamService};
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Publishes all rows of a stream, and makes it read-only.
     ///
     /// # Errors

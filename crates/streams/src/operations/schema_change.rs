@@ -27,7 +27,8 @@ pub(super) fn describe_rejections(before: &Schema, after: &Schema) -> Vec<String
     rejections
 }
 
-/// Finds a column that `next` lacks because its author had not seen the last migration that added columns. `earlier` has
+/// Finds a column that `next` lacks because its author had not seen the last migration that added columns. `earlier`
+/// has
 /// the schemas before `current`, oldest first, and `dropped` the columns that are removed on purpose.
 ///
 /// A schema that only undoes additions is no such case: two authors cannot both mean to change nothing.

@@ -17,9 +17,7 @@ use super::report::{RestoredStream, StreamDetails, StreamList};
 use super::request::{AdminRequest, RestoreStreamArgs};
 use crate::manager::name_locks::NAME_LOCK_TIMEOUT;
 use crate::manager::placement::check_own_stream;
-use crate::{
-    ControlApiError, HttpBatchApiBackend, IdempotentStreamChangeRequest, ServiceError, StoredIdempotentResponse,
-};
+use crate::{ControlApiError, IdempotentStreamChangeRequest, ServiceError, StoredIdempotentResponse, StreamService};
 
 /// The caller of a running admin operation.
 #[derive(Clone, Copy)]
@@ -59,7 +57,7 @@ pub(super) enum Locking {
 }
 
 /// These methods block on the disk, the object store and clients. Call them on a blocking thread of the HTTP runtime.
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Runs an authorized request of the admin API, and returns its result as a JSON object.
     ///
     /// # Errors

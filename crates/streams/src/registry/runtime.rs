@@ -61,7 +61,8 @@ impl StreamStateChangeError {
 
 /// The broker operations that the registry uses to carry out state changes. Every method blocks until it is done.
 ///
-/// Checks such as [`StreamLifecycleController::check_adoptable`] and [`StreamLifecycleController::can_migrate`] may be called from any thread.
+/// Checks such as [`StreamLifecycleController::check_adoptable`] and [`StreamLifecycleController::can_migrate`] may be
+/// called from any thread.
 /// Transitions are called one at a time and must be idempotent, because the last one is repeated after a crash.
 pub(crate) trait StreamLifecycleController: Send + Sync {
     /// Marks these streams as temporarily unavailable until they are started or released: their connections are closed
@@ -69,7 +70,8 @@ pub(crate) trait StreamLifecycleController: Send + Sync {
     /// at startup and before every state change.
     fn hold(&self, names: &[String]);
 
-    /// Undoes [`StreamLifecycleController::hold`] for a stream that is not served, so that connections to it are closed with code
+    /// Undoes [`StreamLifecycleController::hold`] for a stream that is not served, so that connections to it are closed
+    /// with code
     /// 4404 (unknown stream).
     fn release(&self, name: &str);
 

@@ -11,7 +11,8 @@ use flatbuffers::VerifierOptions;
 use iceberg::spec::{ListType, MapType, NestedField, NestedFieldRef, PrimitiveType, StructType, Type};
 use serde_json::{Map, Value, json};
 use streamcast_columnar::{
-    ENCODING_KEY, EPOCH_UNIT_KEY, OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout, catch_decode_panic, field_id,
+    ColumnarError, ENCODING_KEY, EPOCH_UNIT_KEY, OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout, catch_decode_panic,
+    field_id,
 };
 use streamcast_proto::Schema;
 
@@ -144,7 +145,12 @@ fn iceberg_field(field: &Field) -> Result<NestedFieldRef, ParquetCodecError> {
 }
 
 fn iceberg_type(field: &Field) -> Result<Type, ParquetCodecError> {
-    let unknown = || ColumnarError::InvalidLayout(format!("type {} has no Iceberg equivalent", field.data_type()));
+    let unknown = || {
+        ParquetCodecError::from(ColumnarError::InvalidLayout(format!(
+            "type {} has no Iceberg equivalent",
+            field.data_type()
+        )))
+    };
     Ok(match field.data_type() {
         DataType::Boolean => Type::Primitive(PrimitiveType::Boolean),
         DataType::Int32 => Type::Primitive(PrimitiveType::Int),

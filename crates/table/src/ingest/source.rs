@@ -4,10 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use arrow::array::{ArrayRef, AsArray as _, RecordBatch};
-use arrow::datatypes::SchemaRef;
 use streamcast_columnar::{
-    BatchValidator, ColumnJsonPrinter, IngestFormat, IngestOptions, InputFileError, TableLayout, catch_decode_panic,
+    BatchValidator, BulkLoadRowBatch, IngestChunkError, IngestFormat, IngestOptions, InputFileError, SourceBatches,
+    TableLayout, catch_decode_panic,
 };
 use streamcast_proto::Schema;
 
@@ -16,7 +15,6 @@ use super::input::{InputFile, InputMember, InputMembers, TextInput};
 use super::ndjson::NdjsonReader;
 use super::row_size::check_row_sizes;
 use super::{columnar, csv};
-use crate::codec::error::ParquetCodecError;
 
 /// Target maximum size of a chunk in bytes; a chunk with a single row may be larger.
 pub(super) const CHUNK_BYTES: u64 = 16 << 20;

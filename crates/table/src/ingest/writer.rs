@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int64Array, RecordBatch};
-use streamcast_columnar::{BulkLoadRowBatch, TableLayout};
+use streamcast_columnar::{BulkLoadRowBatch, ColumnarError, TableLayout};
 
 use crate::DataFile;
 use crate::codec::error::ParquetCodecError;

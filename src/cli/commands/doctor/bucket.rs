@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use streamcast_config::BrokerConfig;
 use streamcast_proto::{DiagnosticDisplayExt as _, is_s3_uri};
 use streamcast_store::{ObjectStoreClient, S3ConditionalWriteSupport, StoreError};
 use streamcast_streams::store_config;
@@ -12,7 +13,6 @@ use streamcast_sys::block_on;
 
 use super::report::DoctorCheckResult;
 use crate::broker::with_signals_blocked;
-use crate::config::BrokerConfig;
 
 const NAME: &str = "bucket";
 /// Timeout of one S3 request. Shorter than the broker's, because signals are blocked during the check.

@@ -1,13 +1,13 @@
 //! Checks of process limits: open files, locked memory, memory and threads.
 
 use rustix::process::{Resource, getrlimit};
+use streamcast_config::{BrokerConfig, MemoryConfig};
 use streamcast_journal::DataRootLock;
 use streamcast_sys::{CgroupMemoryLimit, ThreadCpuAssignment, cgroup_memory_limit};
 
 use super::host::ProcSysfsReader;
 use super::report::DoctorCheckResult;
 use crate::broker::{check_thread_limit, locked_bytes_needed};
-use crate::config::{BrokerConfig, MemoryConfig};
 
 /// Open-file limit below which `doctor` warns; each connection takes one descriptor.
 const RECOMMENDED_NOFILE: u64 = 65_536;

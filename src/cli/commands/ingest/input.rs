@@ -2,10 +2,10 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamcast_columnar::{BulkLoadRowBatch, TableLayout};
+use streamcast_columnar::{BulkLoadRowBatch, ColumnarError, TableLayout};
 use streamcast_lake::LifecycleError;
 use streamcast_streams::check_ndjson_rows;
-use streamcast_table::{BulkLoadFileReader, InputFile, ParquetCodecError};
+use streamcast_table::{BulkLoadFileReader, InputFile};
 
 use super::Load;
 use crate::cli::admin::AdminCallError;
@@ -25,8 +25,8 @@ pub(super) enum LoadError {
     Interrupted,
 }
 
-impl From<ParquetCodecError> for LoadError {
-    fn from(error: ParquetCodecError) -> Self {
+impl From<ColumnarError> for LoadError {
+    fn from(error: ColumnarError) -> Self {
         Self::Input(error.into())
     }
 }

@@ -3,6 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use streamcast_columnar::TableLayout;
+use streamcast_config::BrokerConfig;
 use streamcast_journal::JournalAccess as _;
 use streamcast_lake::{BulkLoadProgress, CatalogError, CommittedBulkLoadRange, LifecycleError};
 use streamcast_proto::{Schema, json};
@@ -15,7 +16,6 @@ use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::offline::{lifecycle_failure, open_offline_root};
 use crate::cli::print::print_stderr;
-use crate::config::BrokerConfig;
 
 /// Panic payload with which `ingest` unwinds out of a bulk load after a shutdown signal.
 struct IngestCancelPanicPayload;

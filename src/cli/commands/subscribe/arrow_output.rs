@@ -4,9 +4,8 @@
 //! those that the broker sends for `format=arrow`.
 
 use streamcast_client::{GreetingFrame, RowFrame};
-use streamcast_columnar::{ArrowRowFormat, ArrowStreamEncoder};
+use streamcast_columnar::{ArrowRowFormat, ArrowStreamEncoder, ColumnarError};
 use streamcast_proto::{Schema, SchemaError};
-use streamcast_table::ParquetCodecError;
 
 /// Reason that rows cannot be written as Arrow.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
@@ -25,7 +24,7 @@ pub(super) enum ArrowOutputError {
     /// Error: the columns have no Arrow equivalent, or a row from before a migration does not fit them.
     #[error("cannot write Arrow: {0}")]
     #[diagnostic(code(arrow_output))]
-    Encode(#[from] ParquetCodecError),
+    Encode(#[from] ColumnarError),
 }
 
 /// Encoder of the IPC stream, which starts with the first greeting.

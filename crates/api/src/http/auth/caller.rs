@@ -11,7 +11,7 @@ use streamcast_auth::{
     AccessEvent, AuthAction, AuthOutcome, AuthRejection, AuthRequestHead, AuthResource, Authenticator,
     EventStreamTicket, GrantSet, Principal, QuotaAccount, ResourcePattern, WebSocketAuthorization,
 };
-use streamcast_streams::HttpBatchApiBackend;
+use streamcast_streams::StreamService;
 
 use super::operator::OperatorRequestMarker;
 use crate::http::batches::is_event_stream_request;
@@ -148,7 +148,7 @@ impl AuthenticatedHttpCaller {
     /// Returns true if the caller may manage streams without credentials: the broker has no policy and listens on
     /// loopback, and the request comes directly from the broker's own user or root.
     #[must_use]
-    pub(crate) fn is_local_admin(&self, service: &HttpBatchApiBackend) -> bool {
+    pub(crate) fn is_local_admin(&self, service: &StreamService) -> bool {
         self.is_operator && self.policy_principal().is_none() && service.allows_local_admin()
     }
 

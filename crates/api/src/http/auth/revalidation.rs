@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use streamcast_auth::AuthAction;
-use streamcast_streams::{BatchApiError, ErrorKind};
+use streamcast_streams::{ErrorKind, RequestError};
 
 use super::caller::AuthenticatedHttpCaller;
 
@@ -42,11 +42,11 @@ impl CredentialRevalidator {
     ///
     /// # Errors
     /// 401 if the caller has lost access.
-    pub(crate) fn check(&mut self, stream: &str) -> Result<(), BatchApiError> {
+    pub(crate) fn check(&mut self, stream: &str) -> Result<(), RequestError> {
         if self.is_still_allowed(stream) {
             return Ok(());
         }
         let message = "the request's credentials have expired or no longer grant access";
-        Err(BatchApiError::new(ErrorKind::Unauthenticated, "authentication_required", message))
+        Err(RequestError::new(ErrorKind::Unauthenticated, "authentication_required", message))
     }
 }

@@ -3,7 +3,7 @@
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
-use streamcast_streams::{BatchApiError, MemoryReservation};
+use streamcast_streams::{MemoryReservation, RequestError};
 
 /// Ties a memory reservation to a response chunk, so that the reservation is held until the chunk has been sent.
 pub(crate) fn with_reservation(chunk: impl Into<Bytes>, reservation: &MemoryReservation) -> Bytes {
@@ -28,8 +28,8 @@ pub(crate) fn with_reservation(chunk: impl Into<Bytes>, reservation: &MemoryRese
 /// # Errors
 /// The error of the first chunk, which can still be sent as a status.
 pub(crate) fn chunked_body(
-    mut chunks: impl Iterator<Item = Result<Vec<u8>, BatchApiError>> + Send + 'static,
-) -> Result<Body, BatchApiError> {
+    mut chunks: impl Iterator<Item = Result<Vec<u8>, RequestError>> + Send + 'static,
+) -> Result<Body, RequestError> {
     let Some(first) = chunks.next().transpose()? else { return Ok(Body::empty()) };
     match chunks.next() {
         None => Ok(Body::from(first)),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use streamcast_streams::{
-    ArrowResponseEncoder, BatchApiError, BatchApiStreamHandle, CachedReadPage, CommittedBatch, ReadProjection,
+    ArrowResponseEncoder, CachedReadPage, CommittedBatch, DurableStream, ReadProjection, RequestError,
 };
 
 use super::render::{self, LineFormat, PagePosition};
@@ -16,7 +16,7 @@ const CHUNK_ENTRIES: i64 = 500;
 
 /// Renders an insert response that lists every entry's id, cursor and offset.
 pub(crate) struct InsertResponseChunkIterator {
-    stream: Arc<BatchApiStreamHandle>,
+    stream: Arc<DurableStream>,
     inserted: CommittedBatch,
     /// Offset of the next entry to render; `None` once the response is complete.
     next: Option<i64>,
@@ -25,7 +25,7 @@ pub(crate) struct InsertResponseChunkIterator {
 impl InsertResponseChunkIterator {
     /// Creates the response for a committed batch.
     #[must_use]
-    pub(crate) fn new(stream: Arc<BatchApiStreamHandle>, inserted: CommittedBatch) -> Self {
+    pub(crate) fn new(stream: Arc<DurableStream>, inserted: CommittedBatch) -> Self {
         Self { stream, inserted, next: Some(inserted.first) }
     }
 }
@@ -43,7 +43,7 @@ impl Iterator for InsertResponseChunkIterator {
 
 /// Renders a page of rows as newline-delimited JSON.
 pub(crate) struct NdjsonResponseChunkIterator {
-    stream: Arc<BatchApiStreamHandle>,
+    stream: Arc<DurableStream>,
     page: Arc<CachedReadPage>,
     position: PagePosition,
 }
@@ -51,7 +51,7 @@ pub(crate) struct NdjsonResponseChunkIterator {
 impl NdjsonResponseChunkIterator {
     /// Creates an iterator that renders the rows of `page` as chunks of newline-delimited JSON.
     #[must_use]
-    pub(crate) fn new(stream: Arc<BatchApiStreamHandle>, page: Arc<CachedReadPage>) -> Self {
+    pub(crate) fn new(stream: Arc<DurableStream>, page: Arc<CachedReadPage>) -> Self {
         Self { stream, page, position: PagePosition::default() }
     }
 }
@@ -80,16 +80,16 @@ impl ArrowResponseChunkIterator {
     /// # Errors
     /// As [`ArrowResponseEncoder::new`].
     pub(crate) fn new(
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         page: Arc<CachedReadPage>,
         projection: Option<&ReadProjection>,
-    ) -> Result<Self, BatchApiError> {
+    ) -> Result<Self, RequestError> {
         Ok(Self { encoder: Some(ArrowResponseEncoder::new(stream, &page, projection)?), page, next: 0 })
     }
 }
 
 impl Iterator for ArrowResponseChunkIterator {
-    type Item = Result<Vec<u8>, BatchApiError>;
+    type Item = Result<Vec<u8>, RequestError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let rows = self.page.chunks.get(self.next..=self.next).unwrap_or_default();

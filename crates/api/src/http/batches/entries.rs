@@ -12,8 +12,8 @@ use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use streamcast_auth::{AuthAction, SharedPool};
 use streamcast_proto::{RangeParams, RangeStart};
 use streamcast_streams::{
-    BatchApiError, BatchApiStreamHandle, CachedReadPage, DEFAULT_PAGE_ROWS, InsertBodyFormat, InsertRateLimits,
-    MAX_BODY_BYTES, MAX_PAGE_ROWS, MAX_POLL_WAIT, MAX_QUEUE_WAIT, ReadRequest, memory_exhausted, wait_for_share,
+    CachedReadPage, DEFAULT_PAGE_ROWS, DurableStream, InsertBodyFormat, InsertRateLimits, MAX_BODY_BYTES,
+    MAX_PAGE_ROWS, MAX_POLL_WAIT, MAX_QUEUE_WAIT, ReadRequest, RequestError, memory_exhausted, wait_for_share,
 };
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -74,10 +74,10 @@ pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> Handler
 pub(crate) async fn read_large_body(
     request: &BatchApiRequestParts,
     body: Body,
-) -> Result<(Option<OwnedSemaphorePermit>, Bytes), BatchApiError> {
+) -> Result<(Option<OwnedSemaphorePermit>, Bytes), RequestError> {
     if request.headers.contains_key("idempotency-key") {
         // Reject the header rather than ignore it: a client that sends it relies on deduplication.
-        return Err(BatchApiError::invalid(
+        return Err(RequestError::invalid(
             "the Idempotency-Key header is not supported here; send the key as idempotencyKey in the body",
         ));
     }
@@ -97,7 +97,7 @@ async fn read_metered(
     request: &BatchApiRequestParts,
     body: Body,
     bytes: usize,
-) -> Result<(Option<OwnedSemaphorePermit>, Bytes), BatchApiError> {
+) -> Result<(Option<OwnedSemaphorePermit>, Bytes), RequestError> {
     let mut body = Limited::new(body, MAX_BODY_BYTES);
     let (mut first, mut joined, mut received, mut permit) = (None, Vec::new(), 0, None);
     while let Some(frame) = body.frame().await {
@@ -127,22 +127,22 @@ pub(crate) async fn read_small_body(
     request: &BatchApiRequestParts,
     body: Body,
     max_bytes: usize,
-) -> Result<Bytes, BatchApiError> {
+) -> Result<Bytes, RequestError> {
     reject_content_encoding(request)?;
     read_body(body, max_bytes).await.map_err(|error| body_error(&*error, max_bytes))
 }
 
 /// Fails with 415 if the body has a `Content-Encoding` other than `identity`.
-fn reject_content_encoding(request: &BatchApiRequestParts) -> Result<(), BatchApiError> {
+fn reject_content_encoding(request: &BatchApiRequestParts) -> Result<(), RequestError> {
     content_encoding::unsupported_encodings(&request.headers)
-        .map_or(Ok(()), |codings| Err(BatchApiError::unsupported_encoding(&codings)))
+        .map_or(Ok(()), |codings| Err(RequestError::unsupported_encoding(&codings)))
 }
 
 /// Maps a body read error to 413 if the length limit was hit, otherwise to 400.
-fn body_error(error: &(dyn std::error::Error + Send + Sync + 'static), max_bytes: usize) -> BatchApiError {
+fn body_error(error: &(dyn std::error::Error + Send + Sync + 'static), max_bytes: usize) -> RequestError {
     match error.downcast_ref::<LengthLimitError>() {
         Some(_) => too_large(max_bytes),
-        None => BatchApiError::invalid(format!("incomplete request body: {error}")),
+        None => RequestError::invalid(format!("incomplete request body: {error}")),
     }
 }
 
@@ -175,10 +175,10 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
         None => ResponseFormat::negotiate(accepts),
         Some("json") => ResponseFormat::JsonPage,
         Some("arrow") => ResponseFormat::Arrow,
-        Some(_) => return Err(BatchApiError::invalid("format must be json or arrow").into()),
+        Some(_) => return Err(RequestError::invalid("format must be json or arrow").into()),
     };
     if format != ResponseFormat::EventStream && query.get("ticket").or_else(|| query.get("lastEventId")).is_some() {
-        return Err(BatchApiError::invalid("ticket and lastEventId apply only to event streams").into());
+        return Err(RequestError::invalid("ticket and lastEventId apply only to event streams").into());
     }
     let wait = Duration::from_secs_f64(query.seconds("wait", MAX_POLL_WAIT.as_secs_f64())?);
     let is_download = matches!(format, ResponseFormat::Ndjson | ResponseFormat::Arrow) && query.get("limit").is_none();
@@ -204,7 +204,7 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
     let last_event = last_event.or_else(|| query.get("lastEventId").map(str::as_bytes));
     let last_event = last_event.filter(|last| !last.is_empty() && format == ResponseFormat::EventStream);
     if let Some(last) = last_event {
-        let last = str::from_utf8(last).map_err(|_| BatchApiError::invalid_cursor())?;
+        let last = str::from_utf8(last).map_err(|_| RequestError::invalid_cursor())?;
         (read.after, range.start) = (Some(stream.decode_cursor(last)?), None);
     }
     request.service.resolve_range(&stream, range, &mut read).await?;
@@ -263,45 +263,45 @@ fn after(query: &QueryParams) -> Option<&str> {
 }
 
 /// Parses `since`, `until`, `last` and `snapshot`. Of the start positions, only a snapshot can be continued by cursor.
-fn range_params(query: &QueryParams) -> Result<RangeParams, BatchApiError> {
+fn range_params(query: &QueryParams) -> Result<RangeParams, RequestError> {
     let range = RangeParams::parse(|name| query.get(name), query.get("offset").is_some());
-    let range = range.map_err(|error| BatchApiError::invalid(error.to_string()))?;
+    let range = range.map_err(|error| RequestError::invalid(error.to_string()))?;
     if after(query).is_some() && matches!(range.start, Some(RangeStart::Since(_) | RangeStart::Last(_))) {
-        return Err(BatchApiError::invalid("give only one of after, since and last"));
+        return Err(RequestError::invalid("give only one of after, since and last"));
     }
     Ok(range)
 }
 
 /// Decides whether a read returns erasure markers. In NDJSON and event streams they are opt-in, because a client that
 /// does not expect them would mistake them for entries.
-fn wants_erasures(query: &QueryParams, format: ResponseFormat) -> Result<bool, BatchApiError> {
+fn wants_erasures(query: &QueryParams, format: ResponseFormat) -> Result<bool, RequestError> {
     match (query.get("erasures"), format) {
-        (Some("true"), ResponseFormat::Arrow) => Err(BatchApiError::invalid("Arrow responses cannot carry erasures")),
+        (Some("true"), ResponseFormat::Arrow) => Err(RequestError::invalid("Arrow responses cannot carry erasures")),
         (Some("false"), _) | (None, ResponseFormat::Arrow) => Ok(false),
         (Some("true"), _) | (None, ResponseFormat::JsonPage) => Ok(true),
         (None, _) => Ok(query.get("afterCursor").is_some()),
-        (Some(_), _) => Err(BatchApiError::invalid("erasures must be true or false")),
+        (Some(_), _) => Err(RequestError::invalid("erasures must be true or false")),
     }
 }
 
 /// Returns the start offset given by the `after` or `offset` parameter; `None` means the earliest row.
-fn start_offset(stream: &BatchApiStreamHandle, query: &QueryParams) -> Result<Option<i64>, BatchApiError> {
+fn start_offset(stream: &DurableStream, query: &QueryParams) -> Result<Option<i64>, RequestError> {
     if ["after", "afterCursor", "offset"].into_iter().filter_map(|key| query.get(key)).count() > 1 {
-        return Err(BatchApiError::invalid("give only one of after, afterCursor and offset"));
+        return Err(RequestError::invalid("give only one of after, afterCursor and offset"));
     }
     let Some(text) = query.get("offset") else { return parse_after(stream, after(query)) };
     let number = text.parse().ok().filter(|_| text.bytes().all(|byte| byte.is_ascii_digit()));
-    let offset: i64 = number.ok_or_else(|| BatchApiError::invalid("offset must be a non-negative integer"))?;
+    let offset: i64 = number.ok_or_else(|| RequestError::invalid("offset must be a non-negative integer"))?;
     let head = stream.end();
     if offset > head {
-        return Err(BatchApiError::invalid(format!("offset {offset} is beyond the head of the stream, {head}")));
+        return Err(RequestError::invalid(format!("offset {offset} is beyond the head of the stream, {head}")));
     }
     // Unlike a cursor, an offset does not claim that the rows before it were received, so it may lie in an offset gap.
-    Ok((offset > 0).then(|| stream.served.counters.skip_offset_gaps(offset)))
+    Ok((offset > 0).then(|| stream.served.shared.skip_offset_gaps(offset)))
 }
 
 /// Parses the `after` parameter: a cursor, `head` for the current end, or empty for the earliest row.
-fn parse_after(stream: &BatchApiStreamHandle, text: Option<&str>) -> Result<Option<i64>, BatchApiError> {
+fn parse_after(stream: &DurableStream, text: Option<&str>) -> Result<Option<i64>, RequestError> {
     match text {
         None | Some("" | "null") => Ok(None),
         Some("head") => Ok(stream.head()),
@@ -312,10 +312,10 @@ fn parse_after(stream: &BatchApiStreamHandle, text: Option<&str>) -> Result<Opti
 /// Reads one page, waiting up to `wait` for rows, and then re-checks the caller's authorization.
 async fn long_poll(
     request: &BatchApiRequestParts,
-    stream: &BatchApiStreamHandle,
+    stream: &DurableStream,
     read: &ReadRequest,
     wait: Duration,
-) -> Result<Arc<CachedReadPage>, BatchApiError> {
+) -> Result<Arc<CachedReadPage>, RequestError> {
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::DataRead);
     // Cancel the long poll if the client disconnects, so that it no longer counts against the limit on waiting
     // requests.
@@ -327,7 +327,7 @@ async fn long_poll(
 
 async fn json_page(
     request: &BatchApiRequestParts,
-    stream: &Arc<BatchApiStreamHandle>,
+    stream: &Arc<DurableStream>,
     read: &ReadRequest,
     wait: Duration,
 ) -> HandlerResult {
@@ -338,7 +338,7 @@ async fn json_page(
     let head = if rows.next == rows.head || read.bound.is_some() { rows.head } else { stream.head() };
     let end = render::page_end(&stream.codec, head);
     let render_page =
-        |stream: &BatchApiStreamHandle, rows: &CachedReadPage| rows.page(|rows| render::page(&stream.codec, rows));
+        |stream: &DurableStream, rows: &CachedReadPage| rows.page(|rows| render::page(&stream.codec, rows));
     let text = if rows.bytes() > INLINE_RENDER_BYTES {
         let stream = stream.clone();
         request.service.run_blocking(move || Ok(render_page(&stream, &rows))).await?

@@ -2,28 +2,24 @@
 
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_streams::{
-    BatchApiError, BatchApiStreamHandle, DeclarationSource, ErrorKind, HttpBatchApiBackend, RejectedOperation,
-    ServiceError, StreamRegistryError,
+    DeclarationSource, DurableStream, ErrorKind, RejectedOperation, RequestError, ServiceError, StreamRegistryError,
+    StreamService,
 };
 
 /// Translates the error of an operation on a stream that the request has looked up.
-pub(super) fn for_stream(
-    service: &HttpBatchApiBackend,
-    stream: &BatchApiStreamHandle,
-    error: ServiceError,
-) -> BatchApiError {
+pub(super) fn for_stream(service: &StreamService, stream: &DurableStream, error: ServiceError) -> RequestError {
     service.deleted_error(&stream.id).unwrap_or_else(|| translate(error))
 }
 
-pub(super) fn translate(error: ServiceError) -> BatchApiError {
+pub(super) fn translate(error: ServiceError) -> RequestError {
     use ErrorKind::{Conflict, Invalid, NotFound, Unprocessable};
     use RejectedOperation as Rejected;
     let (kind, code) = match &error {
         ServiceError::Entries(error) => return error.clone(),
-        ServiceError::Rejected(Rejected::HistoryGuarded(name)) => return BatchApiError::guarded(name),
+        ServiceError::Rejected(Rejected::HistoryGuarded(name)) => return RequestError::guarded(name),
         // The HTTP server outlives the writer at shutdown, and a crash of the writer is reported elsewhere.
         ServiceError::WriterStopped | ServiceError::Rejected(Rejected::BrokerUnavailable) => {
-            return BatchApiError::unavailable("the broker is shutting down");
+            return RequestError::unavailable("the broker is shutting down");
         }
         ServiceError::Rejected(Rejected::NameTaken(_)) | ServiceError::AlreadyServed { .. } => {
             (Conflict, "stream_exists")
@@ -44,18 +40,18 @@ pub(super) fn translate(error: ServiceError) -> BatchApiError {
         error if error.is_taken_over() => (Conflict, "stream_is_taken_over"),
         error if error.is_path_occupied() => {
             tracing::warn!(error = %error.coded(), help = error.help_text(), "cannot create a stream");
-            return BatchApiError::new(Conflict, "stream_exists", "the name is taken by files on the broker's disk");
+            return RequestError::new(Conflict, "stream_exists", "the name is taken by files on the broker's disk");
         }
         error => {
             if !matches!(error, ServiceError::Busy { .. } | ServiceError::DeletionPending { .. }) {
                 tracing::error!(error = %error.coded(), help = error.help_text(), "cannot change a stream");
             }
-            return BatchApiError::unavailable(error.coded().to_string());
+            return RequestError::unavailable(error.coded().to_string());
         }
     };
     let message = match error.help_text() {
         Some(help) if kind == Conflict => format!("{error}. {help}"),
         _ => error.to_string(),
     };
-    BatchApiError::new(kind, code, message)
+    RequestError::new(kind, code, message)
 }

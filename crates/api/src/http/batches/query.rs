@@ -1,6 +1,6 @@
 //! Strict query string parsing for the batch API.
 
-use streamcast_streams::BatchApiError;
+use streamcast_streams::RequestError;
 
 /// Percent-decoded query parameters, each of which occurs at most once.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -11,17 +11,17 @@ impl QueryParams {
     ///
     /// # Errors
     /// 400 for an unknown or repeated key, or for invalid percent-encoding or UTF-8.
-    pub(crate) fn parse(query: Option<&str>, known: &[&str]) -> Result<Self, BatchApiError> {
+    pub(crate) fn parse(query: Option<&str>, known: &[&str]) -> Result<Self, RequestError> {
         let mut pairs: Vec<(String, String)> = Vec::new();
         for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
             let key = decode(key)?;
             if !known.contains(&key.as_str()) {
                 let known = known.join(", ");
-                return Err(BatchApiError::invalid(format!("unknown parameter {key:?}; expected one of: {known}")));
+                return Err(RequestError::invalid(format!("unknown parameter {key:?}; expected one of: {known}")));
             }
             if pairs.iter().any(|(other, _)| *other == key) {
-                return Err(BatchApiError::invalid(format!("duplicate parameter {key:?}")));
+                return Err(RequestError::invalid(format!("duplicate parameter {key:?}")));
             }
             pairs.push((key, decode(value)?));
         }
@@ -38,14 +38,14 @@ impl QueryParams {
     ///
     /// # Errors
     /// 400 if the value is malformed or out of range.
-    pub(crate) fn count(&self, key: &str, default: usize, max: usize) -> Result<usize, BatchApiError> {
+    pub(crate) fn count(&self, key: &str, default: usize, max: usize) -> Result<usize, RequestError> {
         match self.get(key) {
             None => Ok(default),
             Some(text) => text
                 .parse()
                 .ok()
                 .filter(|count| (1..=max).contains(count) && text.bytes().all(|byte| byte.is_ascii_digit()))
-                .ok_or_else(|| BatchApiError::invalid(format!("{key} must be an integer from 1 to {max}"))),
+                .ok_or_else(|| RequestError::invalid(format!("{key} must be an integer from 1 to {max}"))),
         }
     }
 
@@ -53,20 +53,20 @@ impl QueryParams {
     ///
     /// # Errors
     /// 400 if the value is malformed or out of range.
-    pub(crate) fn seconds(&self, key: &str, max: f64) -> Result<f64, BatchApiError> {
+    pub(crate) fn seconds(&self, key: &str, max: f64) -> Result<f64, RequestError> {
         match self.get(key) {
             None => Ok(0.0),
             Some(text) => text
                 .parse()
                 .ok()
                 .filter(|seconds| (0.0..=max).contains(seconds))
-                .ok_or_else(|| BatchApiError::invalid(format!("{key} must be a number of seconds from 0 to {max}"))),
+                .ok_or_else(|| RequestError::invalid(format!("{key} must be a number of seconds from 0 to {max}"))),
         }
     }
 }
 
-fn decode(text: &str) -> Result<String, BatchApiError> {
-    let invalid = || BatchApiError::invalid("the query is not percent-encoded UTF-8");
+fn decode(text: &str) -> Result<String, RequestError> {
+    let invalid = || RequestError::invalid("the query is not percent-encoded UTF-8");
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
     while let Some(byte) = rest.next() {

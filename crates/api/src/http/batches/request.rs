@@ -9,7 +9,7 @@ use axum::http::Response;
 use axum::http::header::{HeaderMap, IF_MATCH, IF_NONE_MATCH};
 use axum::http::request::Parts;
 use axum::response::IntoResponse as _;
-use streamcast_streams::{BatchApiError, HttpBatchApiBackend};
+use streamcast_streams::{RequestError, StreamService};
 
 use super::response::ErrorResponse;
 use crate::http::auth::caller::AuthenticatedHttpCaller;
@@ -18,7 +18,7 @@ use crate::http::connection::activity::ConnectionTimeoutTracker;
 /// The parts of a batch API request other than its body, with the service that handles it.
 pub(crate) struct BatchApiRequestParts {
     /// The batch API backend that executes this HTTP request.
-    pub service: Arc<HttpBatchApiBackend>,
+    pub service: Arc<StreamService>,
     /// The authenticated caller.
     pub caller: AuthenticatedHttpCaller,
     /// Timeout state of the connection; `None` if the request did not arrive over one.
@@ -33,9 +33,9 @@ pub(crate) struct BatchApiRequestParts {
 
 /// Rejects a batch API write request that has a query string or a precondition header such as `If-Match`. Neither is
 /// supported, and ignoring `?dry_run=1`, for example, would make a change that the client did not intend.
-fn reject_query_and_preconditions(parts: &Parts) -> Result<(), BatchApiError> {
+fn reject_query_and_preconditions(parts: &Parts) -> Result<(), RequestError> {
     if parts.uri.query().is_some_and(|query| !query.is_empty()) {
-        return Err(BatchApiError::invalid(
+        return Err(RequestError::invalid(
             "this request takes no query string and nothing was changed; options belong in the body, and \
              there is no dry run",
         ));
@@ -44,7 +44,7 @@ fn reject_query_and_preconditions(parts: &Parts) -> Result<(), BatchApiError> {
     // 13.1).
     let values = |name| parts.headers.get_all(name).iter();
     if values(IF_MATCH).any(|value| value != "*") || values(IF_NONE_MATCH).any(|value| value == "*") {
-        return Err(BatchApiError::invalid(
+        return Err(RequestError::invalid(
             "this request takes no If-Match or If-None-Match header and nothing was changed; address the \
              stream by id instead",
         ));
@@ -52,15 +52,15 @@ fn reject_query_and_preconditions(parts: &Parts) -> Result<(), BatchApiError> {
     Ok(())
 }
 
-impl FromRequestParts<Arc<HttpBatchApiBackend>> for BatchApiRequestParts {
+impl FromRequestParts<Arc<StreamService>> for BatchApiRequestParts {
     type Rejection = Response<Body>;
 
-    async fn from_request_parts(parts: &mut Parts, service: &Arc<HttpBatchApiBackend>) -> Result<Self, Response<Body>> {
+    async fn from_request_parts(parts: &mut Parts, service: &Arc<StreamService>) -> Result<Self, Response<Body>> {
         let stream = match RawPathParams::from_request_parts(parts, service).await {
             Ok(params) => params.iter().next().map(|(_, stream)| stream.to_owned()).unwrap_or_default(),
             Err(RawPathParamsRejection::InvalidUtf8InPathParam(_)) => {
                 return Err(
-                    ErrorResponse(BatchApiError::invalid("the path is not percent-encoded UTF-8")).into_response()
+                    ErrorResponse(RequestError::invalid("the path is not percent-encoded UTF-8")).into_response()
                 );
             }
             Err(_) => String::new(),

@@ -5,7 +5,7 @@ use axum::http::header::{HeaderValue, RETRY_AFTER};
 use axum::http::{Response, StatusCode};
 use axum::response::IntoResponse;
 use streamcast_auth::{AuthAction, AuthResource};
-use streamcast_streams::{BatchApiError, ErrorKind, HttpBatchApiBackend, RETRY_AFTER_DETAIL};
+use streamcast_streams::{ErrorKind, RETRY_AFTER_DETAIL, RequestError, StreamService};
 
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::content_encoding::with_accept_identity;
@@ -15,9 +15,9 @@ use crate::http::response::{json, with_challenge, with_header};
 pub(crate) type HandlerResult = Result<Response<Body>, ErrorResponse>;
 
 /// An error in the format of the batch API.
-pub(crate) struct ErrorResponse(pub BatchApiError);
+pub(crate) struct ErrorResponse(pub RequestError);
 
-impl<E: Into<BatchApiError>> From<E> for ErrorResponse {
+impl<E: Into<RequestError>> From<E> for ErrorResponse {
     fn from(error: E) -> Self {
         Self(error.into())
     }
@@ -58,8 +58,8 @@ impl IntoResponse for ErrorResponse {
 }
 
 /// Returns the 413 error for a body larger than `max_bytes`.
-pub(crate) fn too_large(max_bytes: usize) -> BatchApiError {
-    BatchApiError::too_large(format!("the request body exceeds the limit of {max_bytes} bytes"))
+pub(crate) fn too_large(max_bytes: usize) -> RequestError {
+    RequestError::too_large(format!("the request body exceeds the limit of {max_bytes} bytes"))
 }
 
 /// Fails with 401 or 403 unless the caller may perform `action` on the stream. Does not reveal whether the stream
@@ -68,26 +68,26 @@ pub(crate) fn authorize(
     caller: &AuthenticatedHttpCaller,
     action: AuthAction,
     stream: &str,
-) -> Result<(), BatchApiError> {
+) -> Result<(), RequestError> {
     if caller.allows(action, AuthResource::Stream(stream)) { Ok(()) } else { Err(denied(caller)) }
 }
 
 /// Fails unless the caller may create, change or delete the stream. A broker without a policy that only this host can
 /// reach allows its own user and root.
 pub(crate) fn authorize_management(
-    service: &HttpBatchApiBackend,
+    service: &StreamService,
     caller: &AuthenticatedHttpCaller,
     stream: &str,
-) -> Result<(), BatchApiError> {
+) -> Result<(), RequestError> {
     if caller.is_local_admin(service) { Ok(()) } else { authorize(caller, AuthAction::ControlMutate, stream) }
 }
 
-fn denied(caller: &AuthenticatedHttpCaller) -> BatchApiError {
+fn denied(caller: &AuthenticatedHttpCaller) -> RequestError {
     if caller.principal().is_anonymous() {
         // Respond with 401 rather than 403, because an anonymous caller might succeed with credentials.
-        return BatchApiError::new(ErrorKind::Unauthenticated, "authentication_required", "authentication required");
+        return RequestError::new(ErrorKind::Unauthenticated, "authentication_required", "authentication required");
     }
-    BatchApiError::new(
+    RequestError::new(
         ErrorKind::Forbidden,
         "forbidden",
         caller.denial_reason().unwrap_or("the caller lacks the required grant"),

@@ -11,7 +11,7 @@ use serde_json::{Number, Value, json};
 use streamcast_auth::AuthAction;
 use streamcast_proto::RetentionUpdate;
 use streamcast_streams::{
-    BatchApiError, ErrorKind, HttpBatchApiBackend, OperationPool, RetentionStatus, parse_json_object, rfc3339_millis,
+    ErrorKind, OperationPool, RequestError, RetentionStatus, StreamService, parse_json_object, rfc3339_millis,
 };
 use utoipa::ToSchema;
 
@@ -69,7 +69,7 @@ pub(crate) struct RetentionChange {
 }
 
 /// Builds the router for the retention routes.
-pub(crate) fn router() -> Router<Arc<HttpBatchApiBackend>> {
+pub(crate) fn router() -> Router<Arc<StreamService>> {
     let routes = get(show).put(set).fallback(|| async { method_not_allowed("GET, HEAD, PUT") });
     Router::new().route("/v1/streams/{stream}/retention", routes)
 }
@@ -98,7 +98,7 @@ async fn change(request: &BatchApiRequestParts, body: Body) -> HandlerResult {
     let mut limit = |name, max| members.shift_remove(name).map(|value| parse_limit(name, &value, max)).transpose();
     let (max_age_s, max_bytes) = (limit("maxAgeS", MAX_AGE_S)?, limit("maxBytes", MAX_BYTES)?);
     if max_age_s.is_none() && max_bytes.is_none() {
-        return Err(BatchApiError::invalid("maxAgeS or maxBytes is missing; give a limit, or null to remove it").into());
+        return Err(RequestError::invalid("maxAgeS or maxBytes is missing; give a limit, or null to remove it").into());
     }
     reject_unknown_members(&members)?;
     let max_age_us = max_age_s.map(|limit| limit.map(|seconds| seconds.cast_signed() * 1_000_000));
@@ -108,7 +108,7 @@ async fn change(request: &BatchApiRequestParts, body: Body) -> HandlerResult {
         .service
         .spawn(OperationPool::Storage(&stream), move |service| service.retain(target.reference(), update, false));
     retained.await.map_err(|error| match for_stream(&request.service, &stream, error) {
-        error if error.kind == ErrorKind::Unavailable => BatchApiError::unavailable(format!(
+        error if error.kind == ErrorKind::Unavailable => RequestError::unavailable(format!(
             "{}; the retention may have been applied anyway, so read it back or set it again",
             error.message
         )),
@@ -118,10 +118,10 @@ async fn change(request: &BatchApiRequestParts, body: Body) -> HandlerResult {
 }
 
 /// Parses the member `name`: an integer from 1 to `max`, or null for no limit.
-fn parse_limit(name: &str, value: &Value, max: u64) -> Result<Option<u64>, BatchApiError> {
+fn parse_limit(name: &str, value: &Value, max: u64) -> Result<Option<u64>, RequestError> {
     match value.as_number().and_then(as_integer).filter(|limit| (1..=max).contains(limit)) {
         None if !value.is_null() => {
-            Err(BatchApiError::invalid(format!("{name} must be an integer from 1 to {max}, or null")))
+            Err(RequestError::invalid(format!("{name} must be an integer from 1 to {max}, or null")))
         }
         limit => Ok(limit),
     }

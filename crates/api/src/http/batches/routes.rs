@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::http::header::CONNECTION;
 use axum::response::IntoResponse as _;
 use axum::routing::{get, post};
-use streamcast_streams::{ErrorKind, HttpBatchApiBackend};
+use streamcast_streams::{ErrorKind, StreamService};
 
 use super::openapi::{
     ArrowStream, CreateStreamRequestDoc, DeleteStreamResponseDoc, EraseRowsRequestDoc, EraseRowsResponseDoc,
@@ -23,7 +23,7 @@ use crate::http::response::method_not_allowed;
 pub(crate) const BATCH_API_PREFIX: &str = "/v1/streams";
 
 /// Builds the router for the batch API.
-pub(crate) fn router<S: Clone + Send + Sync + 'static>(service: Arc<HttpBatchApiBackend>) -> Router<S> {
+pub(crate) fn router<S: Clone + Send + Sync + 'static>(service: Arc<StreamService>) -> Router<S> {
     Router::new()
         .route(BATCH_API_PREFIX, get(list).post(create).fallback(|| async { method_not_allowed("GET, HEAD, POST") }))
         .route(

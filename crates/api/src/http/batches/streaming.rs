@@ -12,8 +12,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use streamcast_auth::AuthAction;
 use streamcast_streams::{
-    ArrowResponseEncoder, BatchApiError, BatchApiStreamHandle, CachedReadPage, FollowerRegistration, MAX_PAGE_ROWS,
-    ReadRequest, StreamingRead,
+    ArrowResponseEncoder, CachedReadPage, DurableStream, FollowerRegistration, MAX_PAGE_ROWS, ReadRequest,
+    RequestError, StreamingRead,
 };
 
 use super::chunked::with_reservation;
@@ -66,7 +66,7 @@ impl AuthCheckedStreamReader {
     }
 
     /// Returns the next chunk like [`StreamingRead::next`], failing with 401 if the caller has lost access.
-    async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<CachedReadPage>>, BatchApiError> {
+    async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<CachedReadPage>>, RequestError> {
         let started = Instant::now();
         let page = self.read.next(deadline).await?;
         self.recheck.check(&self.read.stream().served.name)?;
@@ -102,7 +102,7 @@ pub(crate) enum StartCursorFormat {
 /// event that has the cursor.
 pub(crate) async fn events(
     request: &BatchApiRequestParts,
-    stream: Arc<BatchApiStreamHandle>,
+    stream: Arc<DurableStream>,
     read_request: ReadRequest,
     filter: Option<&str>,
     start_format: Option<StartCursorFormat>,
@@ -172,7 +172,7 @@ pub(crate) async fn events(
 /// Streams all entries up to the current head as newline-delimited JSON.
 pub(crate) async fn ndjson(
     request: &BatchApiRequestParts,
-    stream: Arc<BatchApiStreamHandle>,
+    stream: Arc<DurableStream>,
     read_request: ReadRequest,
 ) -> HandlerResult {
     let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
@@ -197,7 +197,7 @@ pub(crate) async fn ndjson(
 /// Streams all entries up to the current head as an Arrow IPC stream.
 pub(crate) async fn arrow(
     request: &BatchApiRequestParts,
-    stream: Arc<BatchApiStreamHandle>,
+    stream: Arc<DurableStream>,
     read_request: ReadRequest,
 ) -> HandlerResult {
     let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };

@@ -9,9 +9,9 @@ use serde_json::{Map, Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::json::parse_unique;
 use streamcast_streams::{
-    AlterArgs, AlteredStream, BatchApiError, BatchApiStreamHandle, CreateStreamArgs, CreatedStream, ErrorKind,
-    IfDeclared, IfExists, MAX_LISTED, OperationPool, RejectedOperation, ServiceError, id_from_uuid,
-    is_valid_stream_name, parse_json_object, rfc3339_millis,
+    AlterArgs, AlteredStream, CreateStreamArgs, CreatedStream, DurableStream, ErrorKind, IfDeclared, IfExists,
+    MAX_LISTED, OperationPool, RejectedOperation, RequestError, ServiceError, id_from_uuid, is_valid_stream_name,
+    parse_json_object, rfc3339_millis,
 };
 use tokio::sync::oneshot;
 
@@ -66,14 +66,14 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
     let mut members = parse_json_object(&body)?;
     // Reject duplicate keys at any depth; otherwise the first of two columns with the same name would be dropped
     // silently.
-    parse_unique(&body).map_err(|error| BatchApiError::invalid(error.to_string()))?;
+    parse_unique(&body).map_err(|error| RequestError::invalid(error.to_string()))?;
     let name = match members.shift_remove("name") {
         Some(Value::String(name)) => name,
         None => {
             reject_members_except(&members, &["validator", "schema", "key"])?;
-            return Err(BatchApiError::invalid("name is missing").into());
+            return Err(RequestError::invalid("name is missing").into());
         }
-        Some(_) => return Err(BatchApiError::invalid("name must be a string").into()),
+        Some(_) => return Err(RequestError::invalid("name must be a string").into()),
     };
     authorize_management(&request.service, &request.caller, &name)?;
     recheck.check(&name)?;
@@ -85,7 +85,7 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
         None | Some(Value::Null) => None,
         Some(schema @ Value::Object(_)) => Some(schema),
         Some(_) => {
-            return Err(BatchApiError::new(
+            return Err(RequestError::new(
                 ErrorKind::Unprocessable,
                 "invalid_schema",
                 "schema must be a JSON Schema object or null",
@@ -98,7 +98,7 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
     if !is_valid_stream_name(&name) {
         let rule = "a stream name must start with a letter or digit, contain only letters, digits, '_', '.' and '-', have at \
                     most 128 characters, and not look like a stream id (str_ and 32 hex digits)";
-        return Err(BatchApiError::new(ErrorKind::Invalid, "invalid_name", rule).into());
+        return Err(RequestError::new(ErrorKind::Invalid, "invalid_name", rule).into());
     }
     let schema_bytes = schema.as_ref().map_or(0, |schema| schema.to_string().len());
     let quota_permit = request.service.reserve_stream(request.caller.stream_owner(), (&name, schema_bytes)).await?;
@@ -138,7 +138,7 @@ pub(crate) async fn change(request: BatchApiRequestParts, body: Body) -> Handler
     let mut members = parse_json_object(&body)?;
     if let Some(key) = members.shift_remove("key") {
         if members.contains_key("validator") {
-            return Err(BatchApiError::invalid("change key and validator in separate requests").into());
+            return Err(RequestError::invalid("change key and validator in separate requests").into());
         }
         reject_unknown_members(&members)?;
         let args = AlterArgs { key: Some(key_columns(key)?), ..AlterArgs::default() };
@@ -147,7 +147,7 @@ pub(crate) async fn change(request: BatchApiRequestParts, body: Body) -> Handler
         return Ok(response::json(StatusCode::OK, view(&stream).to_string()));
     }
     let Some(value) = members.shift_remove("validator") else {
-        return Err(BatchApiError::invalid("validator is missing; give an expression, or null to remove it").into());
+        return Err(RequestError::invalid("validator is missing; give an expression, or null to remove it").into());
     };
     reject_unknown_members(&members)?;
     let validator = validator(value)?;
@@ -160,10 +160,10 @@ pub(crate) async fn change(request: BatchApiRequestParts, body: Body) -> Handler
 
 async fn alter(
     request: &BatchApiRequestParts,
-    stream: &Arc<BatchApiStreamHandle>,
+    stream: &Arc<DurableStream>,
     pool: OperationPool<'_>,
     args: AlterArgs,
-) -> Result<AlteredStream, BatchApiError> {
+) -> Result<AlteredStream, RequestError> {
     let args = AlterArgs { stream: stream.served.name.clone(), ..args };
     let stream_id = stream.served.stream_id.clone();
     let altered = request.service.spawn(pool, move |service| service.alter(&args, stream_id.as_deref())).await;
@@ -178,7 +178,7 @@ pub(crate) async fn delete(request: BatchApiRequestParts, body: Body) -> Handler
     recheck.check(&stream.served.name)?;
     // DELETE takes no body, but some clients always send one, so `{}` and `null` are accepted.
     if !body.is_ok_and(|body| matches!(body.trim_ascii(), b"" | b"{}" | b"null")) {
-        return Err(BatchApiError::invalid(
+        return Err(RequestError::invalid(
             "DELETE takes no body and nothing was changed; to erase entries, POST to /erasures",
         )
         .into());
@@ -195,7 +195,7 @@ pub(crate) async fn delete(request: BatchApiRequestParts, body: Body) -> Handler
         Ok(()) = is_recorded => {}
         ended = deletion => drop(ended.map_err(|error| match error {
             ServiceError::Rejected(RejectedOperation::HistoryGuarded(_)) => {
-                BatchApiError::new(ErrorKind::Conflict, "stream_is_configured", error.to_string())
+                RequestError::new(ErrorKind::Conflict, "stream_is_configured", error.to_string())
             }
             error => for_stream(&request.service, &stream, error),
         })?),
@@ -204,35 +204,35 @@ pub(crate) async fn delete(request: BatchApiRequestParts, body: Body) -> Handler
     Ok(response::json(StatusCode::ACCEPTED, response.to_string()))
 }
 
-fn key_columns(value: Value) -> Result<Vec<String>, BatchApiError> {
+fn key_columns(value: Value) -> Result<Vec<String>, RequestError> {
     let columns: Result<Option<Vec<String>>, _> = serde_json::from_value(value);
     let invalid =
-        |_| BatchApiError::new(ErrorKind::Invalid, "invalid_key", "key must be an array of column names, or null");
+        |_| RequestError::new(ErrorKind::Invalid, "invalid_key", "key must be an array of column names, or null");
     columns.map(Option::unwrap_or_default).map_err(invalid)
 }
 
-fn validator(value: Value) -> Result<Option<String>, BatchApiError> {
+fn validator(value: Value) -> Result<Option<String>, RequestError> {
     match value {
         Value::Null => Ok(None),
         Value::String(source) => Ok(Some(source)),
-        _ => Err(BatchApiError::new(ErrorKind::Invalid, "invalid_validator", "validator must be a string or null")),
+        _ => Err(RequestError::new(ErrorKind::Invalid, "invalid_validator", "validator must be a string or null")),
     }
 }
 
 /// Fails with 400 if `members` still holds any key after the known ones were removed.
-pub(crate) fn reject_unknown_members(members: &Map<String, Value>) -> Result<(), BatchApiError> {
+pub(crate) fn reject_unknown_members(members: &Map<String, Value>) -> Result<(), RequestError> {
     reject_members_except(members, &[])
 }
 
-fn reject_members_except(members: &Map<String, Value>, known: &[&str]) -> Result<(), BatchApiError> {
+fn reject_members_except(members: &Map<String, Value>, known: &[&str]) -> Result<(), RequestError> {
     match members.keys().find(|key| !known.contains(&key.as_str())) {
         None => Ok(()),
-        Some(key) => Err(BatchApiError::invalid(format!("unknown member {key:?}"))),
+        Some(key) => Err(RequestError::invalid(format!("unknown member {key:?}"))),
     }
 }
 
 /// Looks up the request's stream after checking that the caller may manage it.
-pub(crate) fn find_managed(request: &BatchApiRequestParts) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
+pub(crate) fn find_managed(request: &BatchApiRequestParts) -> Result<Arc<DurableStream>, RequestError> {
     find_authorized(request, AuthAction::ControlMutate, |name| {
         authorize_management(&request.service, &request.caller, name)
     })
@@ -245,10 +245,7 @@ pub(crate) fn get(request: BatchApiRequestParts) -> HandlerResult {
 }
 
 /// Looks up the request's stream after checking that the caller may perform `action` on it.
-pub(crate) fn find(
-    request: &BatchApiRequestParts,
-    action: AuthAction,
-) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
+pub(crate) fn find(request: &BatchApiRequestParts, action: AuthAction) -> Result<Arc<DurableStream>, RequestError> {
     find_authorized(request, action, |name| authorize(&request.caller, action, name))
 }
 
@@ -257,8 +254,8 @@ pub(crate) fn find(
 fn find_authorized(
     request: &BatchApiRequestParts,
     action: AuthAction,
-    check_access: impl Fn(&str) -> Result<(), BatchApiError>,
-) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
+    check_access: impl Fn(&str) -> Result<(), RequestError>,
+) -> Result<Arc<DurableStream>, RequestError> {
     let name = request.stream.as_str();
     if streamcast_streams::uuid_from_id(name).is_none() {
         check_access(name)?;
@@ -266,19 +263,19 @@ fn find_authorized(
         if !request.caller.allows(action, AuthResource::Collection) {
             check_access(name)?;
         }
-        return Err(BatchApiError::stream_not_found(name));
+        return Err(RequestError::stream_not_found(name));
     }
     request.service.find(name)
 }
 
 /// Renders a stream as the JSON object that the API returns.
-pub(crate) fn view(stream: &BatchApiStreamHandle) -> Value {
+pub(crate) fn view(stream: &DurableStream) -> Value {
     let stored = stream.validator();
     view_with(stream, stored.source.as_deref(), stored.version)
 }
 
 /// Renders a stream with the given validator, so that a response shows the version its own request stored.
-fn view_with(stream: &BatchApiStreamHandle, validator: Option<&str>, version: u64) -> Value {
+fn view_with(stream: &DurableStream, validator: Option<&str>, version: u64) -> Value {
     let served = &stream.served;
     json!({
         "id": stream.id,

@@ -8,7 +8,6 @@ use serde_json::{Map, Value, json};
 use streamcast_proto::is_internal_stream;
 use streamcast_sys::{
     NodeRole, NodeStatus, ProcessState, ReplicationCounters, ShardCounters, SharedStreamState, WebSocketCloseCause,
-    WriterCounters,
 };
 
 use super::percentile::{HistogramBucketCounts, counts, difference, percentile};
@@ -61,7 +60,7 @@ fn sample_at(
             describe_shard(shard, thread, before, clock)
         })
         .collect();
-    let writer = describe_writer(&process.metrics.writer, &mut previous.writer, &mut previous.commit_us, clock);
+    let writer = describe_writer(process, &mut previous.writer, &mut previous.commit_us, clock);
     let cpu_cores =
         previous.at.and_then(|before| process::cpu_cores((before, previous.cpu_s), (now, process_reading.cpu_s)));
     previous.at = Some(now);
@@ -110,7 +109,7 @@ fn streams(
     let mut before = std::mem::take(previous);
     let mut described = Vec::with_capacity(present.len());
     for stream in &present {
-        let totals = [stream.rows_total.load(Relaxed), stream.frame_bytes_total.load(Relaxed)];
+        let totals = [stream.metrics.rows_total.load(Relaxed), stream.metrics.frame_bytes_total.load(Relaxed)];
         // Rates are computed from the previous telemetry sample, so they are 0 for a new stream and for a reopened
         // stream whose counters were reset.
         let mut previous_totals = before.remove(&stream.name).unwrap_or(totals);
@@ -152,7 +151,7 @@ fn describe_stream(stream: &SharedStreamState, rows: u64, rates: [f64; 2], now: 
         "publishers": stream.publishers.load(Relaxed),
         "queued_rows": stream.queued_rows.load(Relaxed),
         "lag_frames": stream.take_lag(),
-        "refused_frames": stream.refused_frames_total.load(Relaxed),
+        "refused_frames": stream.metrics.refused_frames_total.load(Relaxed),
         "last_send_age_s": age_s.map(|age_s| (age_s.max(0.0) * 10.0).round() / 10.0),
         "sealed_end": stream.lake.sealed_end(),
         "published_end": stream.lake.published_end(),
@@ -190,23 +189,24 @@ fn describe_shard(
 }
 
 fn describe_writer(
-    writer: &WriterCounters,
+    process: &ProcessState,
     before: &mut [u64; 3],
     commit_us: &mut HistogramBucketCounts,
     clock: TelemetrySampleInterval,
 ) -> Value {
+    let (writer, load) = (&process.metrics.writer, &process.load);
     let seen = counts(&writer.commit_us);
     let new = difference(commit_us, &seen);
     *commit_us = seen;
     let at = |q: f64| percentile(&new, q).map(f64::round);
     json!({
-        "commits_per_s": clock.rate(&mut before[0], writer.commits_total.load(Relaxed)),
+        "commits_per_s": clock.rate(&mut before[0], load.commits_total.load(Relaxed)),
         "rows_per_s": clock.rate(&mut before[1], writer.rows_total.load(Relaxed)),
         "frames_per_s": clock.rate(&mut before[2], writer.frames_total.load(Relaxed)),
         "commit_p50_us": at(0.5),
         "commit_p99_us": at(0.99),
         "failed_commits": writer.failed_commits_total.load(Relaxed),
-        "queued_bytes": writer.queued_bytes.load(Relaxed),
+        "queued_bytes": load.queued_bytes.load(Relaxed),
         "wal_bytes": writer.wal_bytes.load(Relaxed),
         "journal_bytes": writer.journal_bytes.load(Relaxed),
     })

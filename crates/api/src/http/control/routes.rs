@@ -12,8 +12,8 @@ use axum::routing::{get, post, put};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::is_managed_name;
 use streamcast_streams::{
-    ControlApiError, ErrorKind, HttpBatchApiBackend, IdempotentStreamChangeRequest, StoredIdempotentResponse,
-    StreamChangeKind, StreamChangeRequest, StreamRegistry, revision_etag, try_spawn_blocking,
+    ControlApiError, ErrorKind, IdempotentStreamChangeRequest, StoredIdempotentResponse, StreamChangeKind,
+    StreamChangeRequest, StreamRegistry, StreamService, revision_etag, try_spawn_blocking,
 };
 use tokio::sync::Semaphore;
 
@@ -32,7 +32,7 @@ pub(super) struct ControlApiAxumState {
     registry: StreamRegistry,
     threads: Arc<Semaphore>,
     /// `None` on a relay.
-    batches: Option<Arc<HttpBatchApiBackend>>,
+    batches: Option<Arc<StreamService>>,
 }
 
 impl FromRef<ControlApiAxumState> for StreamRegistry {
@@ -63,7 +63,7 @@ impl ControlApiAxumState {
 /// Builds the router for the control API.
 pub(crate) fn router<S: Clone + Send + Sync + 'static>(
     registry: StreamRegistry,
-    batches: Option<Arc<HttpBatchApiBackend>>,
+    batches: Option<Arc<StreamService>>,
 ) -> Router<S> {
     // One thread more than `max_pending`, so that an excess mutation reaches the registry and is rejected with 429.
     let threads = Arc::new(Semaphore::new(registry.settings().max_pending + 1));

@@ -5,8 +5,9 @@ use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderValue, Response, StatusCode};
 use axum::response::IntoResponse as _;
 use serde_json::json;
-use streamcast_streams::{AdminError, AdminErrorKind, BatchApiError};
+use streamcast_streams::{AdminError, AdminErrorKind, RequestError};
 
+use crate::SqlErrorKind;
 use crate::http::batches::response::ErrorResponse;
 use crate::http::iceberg_catalog;
 use crate::http::response::{error_envelope_with_message, json, with_header};
@@ -50,10 +51,10 @@ impl ForwardError {
     pub(super) fn response(self, route: &str) -> Response<Body> {
         let status = StatusCode::SERVICE_UNAVAILABLE;
         let mut response = match route {
-            "batches" => ErrorResponse(BatchApiError::unavailable(self.to_string())).into_response(),
-            "iceberg" => iceberg_catalog::error_response(BatchApiError::unavailable(self.to_string())),
+            "batches" => ErrorResponse(RequestError::unavailable(self.to_string())).into_response(),
+            "iceberg" => iceberg_catalog::error_response(RequestError::unavailable(self.to_string())),
             "admin" => json(status, json!({"error": AdminError::new(AdminErrorKind::Unavailable, &self)}).to_string()),
-            "query" => json(status, json!({"error": SqlError::new(status.as_u16(), &self)}).to_string()),
+            "query" => json(status, json!({"error": SqlError::new(SqlErrorKind::Unavailable, &self)}).to_string()),
             _ => error_envelope_with_message(status, "broker_unavailable", &self.to_string()),
         };
         response.extensions_mut().insert(self);

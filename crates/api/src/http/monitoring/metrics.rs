@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 use streamcast_sys::{
-    DiskState, LOST_LOG_LINES_TOTAL, Log2Histogram, ProcessState, ShardCounters, SharedStreamState,
+    DiskState, JournalLoad, LOST_LOG_LINES_TOTAL, Log2Histogram, ProcessState, ShardCounters, SharedStreamState,
     WebSocketCloseCause, WriterCounters,
 };
 
@@ -32,10 +32,10 @@ pub(crate) fn render(
     let mut families = MetricFamilies::default();
     families.broker(ready);
     families.shards(process);
-    families.writer(&process.metrics.writer);
+    families.writer(&process.metrics.writer, &process.load);
     families.disk(&process.disk);
     families.replication(process.node.get().role, &process.metrics.replication);
-    families.relay(&process.metrics.relay);
+    families.relay(&process.upstreams, &process.metrics.relay);
     families.memory(&process.memory);
     families.streams(process);
     families.process();
@@ -119,9 +119,9 @@ impl MetricFamilies {
         self.add(MetricType::COUNTER, "streamcast_connections_closed_total", help, closed);
     }
 
-    fn writer(&mut self, writer: &WriterCounters) {
+    fn writer(&mut self, writer: &WriterCounters, load: &JournalLoad) {
         for (name, help, value) in [
-            ("streamcast_commits_total", "Journal transactions committed and synced.", &writer.commits_total),
+            ("streamcast_commits_total", "Journal transactions committed and synced.", &load.commits_total),
             (
                 "streamcast_failed_commits_total",
                 "Journal transactions that failed to commit.",
@@ -165,7 +165,7 @@ impl MetricFamilies {
             "Idempotency receipts of inserts and erasures stored in the journal.",
             total(&writer.receipts),
         );
-        let waiting = writer.replay_waiting_requests.load(Relaxed) as f64;
+        let waiting = load.replay_waiting_requests.load(Relaxed) as f64;
         self.gauge("streamcast_replay_waiting_requests", "Replay requests queued for a reader thread.", waiting);
         self.gauge(
             "streamcast_replay_cache_bytes",
@@ -180,9 +180,9 @@ impl MetricFamilies {
         self.gauge(
             "streamcast_queued_bytes",
             "Bytes of rows queued for the writer, across all streams.",
-            level(&writer.queued_bytes),
+            level(&load.queued_bytes),
         );
-        let backlog = level(&writer.seal_backlog_bytes);
+        let backlog = level(&load.seal_backlog_bytes);
         self.gauge(
             "streamcast_seal_backlog_bytes",
             "Unsealed bytes above the allowed backlog while a seal is running. Publishers are throttled \
@@ -478,13 +478,13 @@ const SHARD_GAUGES: [PrometheusMetricDescriptor<ShardCounters, AtomicI64>; 11] =
 
 const STREAM_COUNTERS: [PrometheusMetricDescriptor<SharedStreamState, AtomicU64>; 6] = [
     ("streamcast_stream_rows_total", "Rows that the stream has accepted since it was opened.", |stream| {
-        &stream.rows_total
+        &stream.metrics.rows_total
     }),
     ("streamcast_stream_frame_bytes_total", "Bytes of row frames encoded for the stream.", |stream| {
-        &stream.frame_bytes_total
+        &stream.metrics.frame_bytes_total
     }),
     ("streamcast_stream_refused_frames_total", "Publish frames answered with bad_frame or rejected.", |stream| {
-        &stream.refused_frames_total
+        &stream.metrics.refused_frames_total
     }),
     ("streamcast_stream_sealed_rows_total", "Rows sealed into Parquet files.", |stream| {
         &stream.metrics.sealed_rows_total
@@ -504,10 +504,14 @@ const STREAM_GAUGES: [PrometheusMetricDescriptor<SharedStreamState, AtomicI64>; 
 ];
 
 const KEY_INDEX_GAUGES: [PrometheusMetricDescriptor<SharedStreamState, AtomicU64>; 3] = [
-    ("streamcast_stream_keys", "Distinct keys that a snapshot of the stream has.", |stream| &stream.key_index.keys),
-    ("streamcast_stream_snapshot_bytes", "Memory for the latest row of every key.", |stream| &stream.key_index.bytes),
+    ("streamcast_stream_keys", "Distinct keys that a snapshot of the stream has.", |stream| {
+        &stream.metrics.key_index.keys
+    }),
+    ("streamcast_stream_snapshot_bytes", "Memory for the latest row of every key.", |stream| {
+        &stream.metrics.key_index.bytes
+    }),
     ("streamcast_stream_snapshot_refused", "1 if the stream exceeds `max_keys` or `max_snapshot_bytes`.", |stream| {
-        &stream.key_index.over_limit
+        &stream.metrics.key_index.over_limit
     }),
 ];
 

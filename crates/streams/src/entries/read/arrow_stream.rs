@@ -3,28 +3,27 @@
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamcast_columnar::{ArrowRowEncoder, ArrowRowFormat, ArrowStreamEncoder};
+use streamcast_columnar::{ArrowRowEncoder, ArrowRowFormat, ArrowStreamEncoder, ColumnarError};
 use streamcast_journal::{PageEncodeError, PageEncoder, ReplayPage, ReplayPageRequest, RowPage, StoredRow};
 use streamcast_proto::{DiagnosticDisplayExt as _, RowProjector};
-use streamcast_table::ParquetCodecError;
 use tokio::sync::oneshot;
 
 use super::page::{PageOfRows, ReadRequest};
 use super::projection::ReadProjection;
-use crate::entries::error::BatchApiError;
+use crate::entries::error::RequestError;
 use crate::entries::limits::MAX_PAGE_BYTES;
-use crate::entries::service::{BatchApiStreamHandle, HttpBatchApiBackend};
+use crate::entries::service::{DurableStream, StreamService};
 
 /// Maximum size of a record batch that is read for a download.
 const BATCH_BYTES: usize = 1 << 20;
 
-impl BatchApiStreamHandle {
+impl DurableStream {
     /// Returns the Arrow format of the stream's rows, or of a projection of them.
     ///
     /// # Errors
-    /// 400 if a table could not have these columns.
-    pub(crate) fn arrow_format(&self, projection: Option<&ReadProjection>) -> Result<ArrowRowFormat, BatchApiError> {
-        let refuse = |error: &ParquetCodecError| BatchApiError::invalid(error.to_string());
+    /// `Invalid` if a table could not have these columns.
+    pub(crate) fn arrow_format(&self, projection: Option<&ReadProjection>) -> Result<ArrowRowFormat, RequestError> {
+        let refuse = |error: &ColumnarError| RequestError::invalid(error.to_string());
         match projection {
             Some(projection) => self.served.arrow_format(Some(&projection.fields)).map_err(|error| refuse(&error)),
             None => self.arrow.get_or_init(|| self.served.arrow_format(None)).as_ref().cloned().map_err(refuse),
@@ -44,12 +43,12 @@ impl ArrowResponseEncoder {
     /// With a `projection`, the rows must already be projected.
     ///
     /// # Errors
-    /// 400 if the response would have rows from before a migration that do not fit that schema.
+    /// `Invalid` if the response would have rows from before a migration that do not fit that schema.
     pub fn new(
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         first: &PageOfRows,
         projection: Option<&ReadProjection>,
-    ) -> Result<Self, BatchApiError> {
+    ) -> Result<Self, RequestError> {
         let start = first.iter().next().map(|row| row.offset).or(first.next);
         if let Some(fitting) = stream.served.first_offset_fitting
             && start.is_some_and(|start| start < fitting)
@@ -59,7 +58,7 @@ impl ArrowResponseEncoder {
                  hold them; read them as JSON or NDJSON"
             );
             let details = serde_json::json!({"earliest": stream.codec.cursor(fitting), "earliestOffset": fitting});
-            return Err(BatchApiError::invalid(message).with_details(details));
+            return Err(RequestError::invalid(message).with_details(details));
         }
         let ipc = ArrowStreamEncoder::new(&stream.arrow_format(projection)?).map_err(encoding_failed)?;
         Ok(Self { ipc, next_offset: i64::MIN })
@@ -74,12 +73,8 @@ impl ArrowResponseEncoder {
     /// output. Returns the output, and true if rows remain and the same `chunks` must be passed again.
     ///
     /// # Errors
-    /// 503 if a row is corrupt.
-    pub fn encode(
-        &mut self,
-        chunks: &[RowPage],
-        batch: Option<&RecordBatch>,
-    ) -> Result<(Vec<u8>, bool), BatchApiError> {
+    /// `Unavailable` if a row is corrupt.
+    pub fn encode(&mut self, chunks: &[RowPage], batch: Option<&RecordBatch>) -> Result<(Vec<u8>, bool), RequestError> {
         batch.map_or(Ok(()), |batch| self.ipc.write(batch)).map_err(encoding_failed)?;
         let (rows, mut is_partial) = (self.ipc.rows(), false);
         for StoredRow { offset, ts_us, json } in chunks.iter().flat_map(RowPage::iter) {
@@ -97,15 +92,15 @@ impl ArrowResponseEncoder {
     /// Ends the IPC stream and returns its remaining bytes.
     ///
     /// # Errors
-    /// 503 if the last record batch cannot be encoded.
-    pub fn finish(self) -> Result<Vec<u8>, BatchApiError> {
+    /// `Unavailable` if the last record batch cannot be encoded.
+    pub fn finish(self) -> Result<Vec<u8>, RequestError> {
         self.ipc.finish().map_err(encoding_failed)
     }
 }
 
-fn encoding_failed(error: ParquetCodecError) -> BatchApiError {
+fn encoding_failed(error: ColumnarError) -> RequestError {
     tracing::error!(error = %error.coded(), "cannot encode rows as Arrow record batches");
-    BatchApiError::unavailable(error.coded().to_string())
+    RequestError::unavailable(error.coded().to_string())
 }
 
 /// Builds one record batch on a reader thread. Its page is the batch, if there are rows, and its size in bytes.
@@ -145,20 +140,20 @@ impl PageEncoder for RecordBatchEncoder {
     }
 }
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Continues an unfiltered download at the offset `from` with one record batch. Rows in Parquet files do not pass
-    /// through JSON. Returns `None` if the rows cannot be read; [`HttpBatchApiBackend::read_until`] then finds the
+    /// through JSON. Returns `None` if the rows cannot be read; [`StreamService::read_until`] then finds the
     /// reason.
     ///
     /// # Errors
-    /// 429 if the memory budget is exhausted, 410 or 503 if the stream is no longer served.
+    /// `Busy` if the memory budget is exhausted, `Gone` or `Unavailable` if the stream is no longer served.
     pub(super) async fn read_batch(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         request: &ReadRequest,
         (from, until): (i64, i64),
         format: &ArrowRowFormat,
-    ) -> Result<Option<PageOfRows>, BatchApiError> {
+    ) -> Result<Option<PageOfRows>, RequestError> {
         let (reservation, request_guard) = (self.response_budget.begin(request.account.as_ref()), Arc::new(()));
         let (reply, response) = oneshot::channel();
         let (rows, projection) = (ArrowRowEncoder::new(format), request.projection.clone());

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::sync::OnceCell;
 
 use super::page::{PageOfRows, ROW_OVERHEAD_BYTES};
-use crate::entries::error::BatchApiError;
+use crate::entries::error::RequestError;
 
 /// HTTP readers of a stream with frequent commits wake on a shared timer instead of on every commit. These are the
 /// bounds of that timer's interval.
@@ -116,7 +116,7 @@ impl ReadCacheKey {
 
 /// Result of a shared read. Errors are shared too, so that waiting readers do not repeat a failing read one after
 /// another.
-pub(crate) type SharedReadResult = Result<Arc<CachedReadPage>, BatchApiError>;
+pub(crate) type SharedReadResult = Result<Arc<CachedReadPage>, RequestError>;
 
 /// A slot in the read cache: empty while the first reader is fetching the rows, then holding the result for all
 /// identical reads.
@@ -295,7 +295,7 @@ mod tests {
         }
         assert_eq!(reads.0.lock().unwrap().len(), MAX_CACHED_READS);
         let large = PageOfRows { erasure_bytes: MAX_CACHED_READ_BYTES, rows: 1, ..PageOfRows::default() };
-        for outcome in [Ok(CachedReadPage::new(large)), Err(BatchApiError::invalid_cursor())] {
+        for outcome in [Ok(CachedReadPage::new(large)), Err(RequestError::invalid_cursor())] {
             reads.get_or_insert(key(5), now + 2 * HEAD_TTL);
             reads.remove_if_uncacheable(key(5), &outcome);
             assert!(reads.0.lock().unwrap().iter().all(|(cached, ..)| *cached != key(5)));

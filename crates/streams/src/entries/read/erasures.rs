@@ -6,8 +6,8 @@ use streamcast_journal::{ErasurePage, ErasureQuery, RowPage};
 use tokio::sync::oneshot;
 
 use super::page::PageOfRows;
-use crate::entries::error::BatchApiError;
-use crate::entries::service::{BatchApiStreamHandle, HttpBatchApiBackend};
+use crate::entries::error::RequestError;
+use crate::entries::service::{DurableStream, StreamService};
 
 /// Upper bound of the bytes that a marker takes in any response format, without its ids.
 const MARKER_BYTES: usize = 256;
@@ -15,16 +15,16 @@ const MARKER_BYTES: usize = 256;
 /// Bytes of one entry id in a JSON array.
 const ENTRY_ID_BYTES: usize = 29;
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Reads the markers among `offsets`, whose rows are in `chunk`, up to `max_bytes` of response. A marker that does
     /// not fit is still returned if it would be the first item of `page`, so that every read makes progress.
     pub(super) async fn read_erasures(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         page: &PageOfRows,
         (offsets, chunk): (Range<i64>, &RowPage),
         max_bytes: usize,
-    ) -> Result<ErasurePage, BatchApiError> {
+    ) -> Result<ErasurePage, RequestError> {
         let first_row = chunk.get(0).map_or(offsets.end, |row| row.offset);
         let query = ErasureQuery {
             stream: stream.journal_id,

@@ -10,9 +10,9 @@ use streamcast_journal::StoredRow;
 use super::coalesce::{CachedReadPage, MAX_CACHED_READ_BYTES};
 use super::page::{NEAR_HEAD_OFFSETS, ReadRequest};
 use crate::ErrorKind;
-use crate::entries::error::BatchApiError;
+use crate::entries::error::RequestError;
 use crate::entries::limits::MAX_PAGE_ROWS;
-use crate::entries::service::{BatchApiStreamHandle, HttpBatchApiBackend};
+use crate::entries::service::{DurableStream, StreamService};
 use crate::entries::waiters::NewRowsSubscription;
 
 /// Maximum bytes of rows in one chunk.
@@ -21,22 +21,22 @@ const CHUNK_BYTES: usize = 512 << 10;
 /// Delay before a row that did not fit the memory budget is read again. The row is not held in memory meanwhile.
 const BUDGET_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Reads one page of the stream `name` from the offset `from`, or from its earliest row, for an in-process
     /// subscriber. Waits until `deadline` for rows. Passes them to `visit`, and returns the `from` of the next call.
     ///
     /// # Errors
-    /// Those of a long poll, and 410 if the stream's UUID is not `stream_id`.
+    /// Those of a long poll, and `Gone` if the stream's UUID is not `stream_id`.
     pub async fn read_rows(
         &self,
         (name, stream_id): (&str, &str),
         from: Option<i64>,
         deadline: Instant,
         visit: impl FnMut(StoredRow<'_>),
-    ) -> Result<Option<i64>, BatchApiError> {
+    ) -> Result<Option<i64>, RequestError> {
         let stream = self.find(name)?;
         if stream.served.stream_id.as_deref() != Some(stream_id) {
-            return Err(BatchApiError::deleted(stream_id));
+            return Err(RequestError::deleted(stream_id));
         }
         let request = ReadRequest {
             after: from,
@@ -56,8 +56,8 @@ impl HttpBatchApiBackend {
 
 /// A read that yields a stream's rows chunk by chunk, for downloads and server-sent events.
 pub struct StreamingRead {
-    service: Arc<HttpBatchApiBackend>,
-    stream: Arc<BatchApiStreamHandle>,
+    service: Arc<StreamService>,
+    stream: Arc<DurableStream>,
     request: ReadRequest,
     /// The first page of rows. It is read before the HTTP response starts, so that a failure can still be sent as an
     /// error status.
@@ -75,12 +75,12 @@ impl StreamingRead {
     /// starts.
     ///
     /// # Errors
-    /// As [`HttpBatchApiBackend::read_until`].
+    /// As [`StreamService::read_until`].
     pub async fn to_head(
-        service: Arc<HttpBatchApiBackend>,
-        stream: Arc<BatchApiStreamHandle>,
+        service: Arc<StreamService>,
+        stream: Arc<DurableStream>,
         request: ReadRequest,
-    ) -> Result<Self, BatchApiError> {
+    ) -> Result<Self, RequestError> {
         let head = stream.end();
         let until = Some(service.bound_end(&stream, &request).await?.map_or(head, |end| end.min(head)));
         let mut follower = Self {
@@ -100,12 +100,12 @@ impl StreamingRead {
     /// Starts a read that follows the stream indefinitely.
     ///
     /// # Errors
-    /// As [`HttpBatchApiBackend::read_until`].
+    /// As [`StreamService::read_until`].
     pub async fn follow(
-        service: Arc<HttpBatchApiBackend>,
-        stream: Arc<BatchApiStreamHandle>,
+        service: Arc<StreamService>,
+        stream: Arc<DurableStream>,
         request: ReadRequest,
-    ) -> Result<Self, BatchApiError> {
+    ) -> Result<Self, RequestError> {
         let (watch, request) =
             (Some(service.waiters.watch(stream.journal_id)), ReadRequest { is_following: true, ..request });
         let mut follower = Self {
@@ -129,7 +129,7 @@ impl StreamingRead {
 
     /// The stream being read.
     #[must_use]
-    pub fn stream(&self) -> &Arc<BatchApiStreamHandle> {
+    pub fn stream(&self) -> &Arc<DurableStream> {
         &self.stream
     }
 
@@ -155,8 +155,8 @@ impl StreamingRead {
     /// Returns the next chunk, which is empty if no row arrived by `deadline`, or `None` at the end of the read.
     ///
     /// # Errors
-    /// As [`HttpBatchApiBackend::read_until`].
-    pub async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<CachedReadPage>>, BatchApiError> {
+    /// As [`StreamService::read_until`].
+    pub async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<CachedReadPage>>, RequestError> {
         if let Some(first) = self.first.take()
             && !first.is_empty()
         {
@@ -180,7 +180,7 @@ impl StreamingRead {
                     next.inspect(|next| self.request.after = next.next)
                 }
             };
-            // On error 429 (a large row did not fit in the memory budget), sleep and retry: the HTTP response has
+            // On error `Busy` (a large row did not fit in the memory budget), sleep and retry: the HTTP response has
             // already started, so the error status can no longer be sent.
             self.is_out_of_memory = page.as_ref().is_err_and(|error| error.kind == ErrorKind::Busy);
             let page = if self.is_out_of_memory {
@@ -209,7 +209,7 @@ impl StreamingRead {
         }
     }
 
-    async fn read(&mut self) -> Result<Arc<CachedReadPage>, BatchApiError> {
+    async fn read(&mut self) -> Result<Arc<CachedReadPage>, RequestError> {
         if let Some((format, range)) = self.batch_format.as_ref().zip(self.request.after.zip(self.until))
             && let Some(page) = self.service.read_batch(&self.stream, &self.request, range, format).await?
         {

@@ -20,16 +20,17 @@ use super::coalesce::{CachedReadPage, ReadCacheKey, ReadCacheValidityCondition};
 use super::projection::{ProjectingEncoder, ReadProjection};
 use super::range::ReadBound;
 use crate::ErrorKind;
-use crate::entries::error::BatchApiError;
+use crate::entries::error::RequestError;
 use crate::entries::limits::{MAX_FILTERED_SCAN, MAX_PAGE_BYTES, MAX_UNFILTERED_SCAN};
 use crate::entries::memory_budget::{self, MemoryReservation};
-use crate::entries::service::{BatchApiStreamHandle, HttpBatchApiBackend};
+use crate::entries::service::{DurableStream, StreamService};
 use crate::entries::waiters::NewRowsSubscription;
 
 /// Maximum bytes requested from the journal's readers in one call.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Bytes that a JSON response adds to each row of a [`RowPage`] (ids, cursor, offset and member names). `PAGE_OVERHEAD_BYTES` is added
+/// Bytes that a JSON response adds to each row of a [`RowPage`] (ids, cursor, offset and member names).
+/// `PAGE_OVERHEAD_BYTES` is added
 /// once per page.
 pub const ROW_OVERHEAD_BYTES: usize = 162;
 const PAGE_OVERHEAD_BYTES: usize = 144;
@@ -73,7 +74,7 @@ impl ReadRequest {
     /// bypasses the cache.
     fn cache_key(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         until: i64,
         max_bytes: usize,
         tick: Option<Instant>,
@@ -136,43 +137,43 @@ impl PageOfRows {
     }
 }
 
-impl BatchApiStreamHandle {
-    /// Compiles a `where` filter against the columns of the stream's rows. Fails with 400 `invalid_where`.
-    pub(crate) fn predicate(&self, text: &str) -> Result<Arc<CompiledFilter>, BatchApiError> {
+impl DurableStream {
+    /// Compiles a `where` filter against the columns of the stream's rows. Fails with `Invalid` `invalid_where`.
+    pub(crate) fn predicate(&self, text: &str) -> Result<Arc<CompiledFilter>, RequestError> {
         let invalid =
-            |error: &dyn std::error::Error| BatchApiError::new(ErrorKind::Invalid, "invalid_where", error.to_string());
+            |error: &dyn std::error::Error| RequestError::new(ErrorKind::Invalid, "invalid_where", error.to_string());
         let filter = ParsedRowFilter::parse(text).map_err(|error| invalid(&error))?;
         self.served.compile_filter(&filter).map(Arc::new).map_err(|error| invalid(&error))
     }
 
     /// Returns the refusal of a read that needs rows before `earliest`, the first offset that can be read.
-    pub(super) fn evicted(&self, earliest: i64) -> BatchApiError {
+    pub(super) fn evicted(&self, earliest: i64) -> RequestError {
         let message = "the first entries of this read have expired, were lost or are only in the table; resume from \
                        the earliest cursor";
         let details = serde_json::json!({"earliest": self.codec.cursor(earliest), "earliestOffset": earliest});
-        BatchApiError::new(ErrorKind::Gone, "cursor_expired", message).with_details(details)
+        RequestError::new(ErrorKind::Gone, "cursor_expired", message).with_details(details)
     }
 
     /// Decodes a cursor into the offset of the next row to read.
     ///
     /// # Errors
-    /// 400 `invalid_cursor` if the cursor is malformed or belongs to another stream.
-    pub fn decode_cursor(&self, cursor: &str) -> Result<i64, BatchApiError> {
-        self.codec.decode_cursor(cursor).ok_or_else(BatchApiError::invalid_cursor)
+    /// `Invalid` `invalid_cursor` if the cursor is malformed or belongs to another stream.
+    pub fn decode_cursor(&self, cursor: &str) -> Result<i64, RequestError> {
+        self.codec.decode_cursor(cursor).ok_or_else(RequestError::invalid_cursor)
     }
 }
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Compiles a `where` filter into a row filter. A large filter holds memory budget until it is dropped.
     ///
     /// # Errors
-    /// 400 if the filter is invalid for this stream, 429 if the budget is exhausted.
+    /// `Invalid` if the filter is invalid for this stream, `Busy` if the budget is exhausted.
     pub fn filter(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         text: &str,
         account: Option<&QuotaAccount>,
-    ) -> Result<ReplayFilter, BatchApiError> {
+    ) -> Result<ReplayFilter, RequestError> {
         let predicate = stream.predicate(text)?;
         let (bytes, mut share) = (predicate.memory_bytes(), self.filter_budget.share(account, SharedPool::Filters));
         if bytes > CompiledFilter::ALWAYS_ADMITTED_BYTES && !share.try_resize(bytes) {
@@ -186,8 +187,8 @@ impl HttpBatchApiBackend {
         }))
     }
 
-    /// Charges a large filter or projection to the filter memory budget. Fails with 429 if the budget is exhausted.
-    pub(crate) fn reserve_filter_memory(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, BatchApiError> {
+    /// Charges a large filter or projection to the filter memory budget. Fails with `Busy` if the budget is exhausted.
+    pub(crate) fn reserve_filter_memory(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, RequestError> {
         (bytes > CompiledFilter::ALWAYS_ADMITTED_BYTES).then(|| self.filter_budget.try_reserve(bytes)).transpose()
     }
 
@@ -195,14 +196,14 @@ impl HttpBatchApiBackend {
     /// head. A selective filter ends the read after a time limit, at the offset it has reached.
     ///
     /// # Errors
-    /// 400 for a cursor beyond the head, 410 for an expired cursor, 503 if the log cannot be read.
+    /// `Invalid` for a cursor beyond the head, `Gone` for an expired cursor, `Unavailable` if the log cannot be read.
     pub async fn read_until(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         request: &ReadRequest,
         until: Option<i64>,
         max_bytes: usize,
-    ) -> Result<PageOfRows, BatchApiError> {
+    ) -> Result<PageOfRows, RequestError> {
         let until = until.unwrap_or_else(|| stream.end());
         let until = self.bound_end(stream, request).await?.map_or(until, |end| end.min(until));
         let head = Some(until).filter(|end| *end > stream.served.first_offset);
@@ -219,19 +220,19 @@ impl HttpBatchApiBackend {
         self.read_range(stream, request, (start, until), max_bytes).await
     }
 
-    /// Like [`HttpBatchApiBackend::read_until`], but identical concurrent reads share one cached result, as do readers
-    /// that [`HttpBatchApiBackend::wait_for_tick`] woke at the same `tick`. A shared result that ends before the end of
+    /// Like [`StreamService::read_until`], but identical concurrent reads share one cached result, as do readers
+    /// that [`StreamService::wait_for_tick`] woke at the same `tick`. A shared result that ends before the end of
     /// the stream may report an outdated end offset.
     ///
     /// # Errors
-    /// As [`HttpBatchApiBackend::read_until`].
+    /// As [`StreamService::read_until`].
     pub(crate) async fn read_shared(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         request: &ReadRequest,
         max_bytes: usize,
         tick: Option<Instant>,
-    ) -> Result<Arc<CachedReadPage>, BatchApiError> {
+    ) -> Result<Arc<CachedReadPage>, RequestError> {
         let until = stream.end();
         let read = || async { self.read_until(stream, request, Some(until), max_bytes).await.map(CachedReadPage::new) };
         let Some(key) = request.cache_key(stream, until, max_bytes, tick) else { return read().await };
@@ -256,7 +257,7 @@ impl HttpBatchApiBackend {
     /// that concurrent reads can be coalesced. Returns the wake-up time if it was reached.
     pub(crate) async fn wait_for_tick(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         request: &ReadRequest,
         deadline: Instant,
     ) -> Option<Instant> {
@@ -271,12 +272,7 @@ impl HttpBatchApiBackend {
     }
 
     /// Resolves a cursor position to the offset at which the replay starts.
-    async fn resolve_start(
-        &self,
-        stream: &BatchApiStreamHandle,
-        after: Option<i64>,
-        until: i64,
-    ) -> Result<i64, BatchApiError> {
+    async fn resolve_start(&self, stream: &DurableStream, after: Option<i64>, until: i64) -> Result<i64, RequestError> {
         let request = ReplayStartRequest {
             offset: after.map_or(ReplayStartPosition::Earliest, ReplayStartPosition::After),
             frontier: until,
@@ -295,20 +291,20 @@ impl HttpBatchApiBackend {
         match response {
             Ok(ReplayDecision::Serve { start }) => Ok(start),
             Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { earliest, .. })) => Err(stream.evicted(earliest)),
-            Ok(ReplayDecision::Refuse(_)) => Err(BatchApiError::invalid_cursor()),
+            Ok(ReplayDecision::Refuse(_)) => Err(RequestError::invalid_cursor()),
             Ok(ReplayDecision::Failed(detail)) => Err(self.read_failed(stream, &detail)),
-            Err(_) => Err(BatchApiError::unavailable("the broker is shutting down")),
+            Err(_) => Err(RequestError::unavailable("the broker is shutting down")),
         }
     }
 
     /// Reads rows in `[start, until)` until the row limit, `max_bytes` of response or the memory budget is reached.
     async fn read_range(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         wanted: &ReadRequest,
         (start, until): (i64, i64),
         max_bytes: usize,
-    ) -> Result<PageOfRows, BatchApiError> {
+    ) -> Result<PageOfRows, RequestError> {
         let started = Instant::now();
         // Cached read results count against the memory budget for responses, so evict the expired ones before reserving
         // memory for this read.
@@ -389,11 +385,11 @@ impl HttpBatchApiBackend {
 
     async fn read_chunk(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         wanted: &ReadRequest,
         (from, until): (i64, i64),
         left: RemainingResponseLimits,
-    ) -> Result<ReplayPage, BatchApiError> {
+    ) -> Result<ReplayPage, RequestError> {
         let max_bytes = CHUNK_BYTES.min(left.bytes).min(left.rows.saturating_mul(512).max(4 << 10));
         let (reply, response) = oneshot::channel();
         let reply = Box::new(move |page| {
@@ -415,22 +411,23 @@ impl HttpBatchApiBackend {
             // Discard the rows just read if the stream was deleted meanwhile, because they could then include erased
             // rows that are no longer filtered out.
             Ok(page) => self.check_served(stream).map(|()| page),
-            Err(_) => Err(BatchApiError::unavailable("the broker is shutting down")),
+            Err(_) => Err(RequestError::unavailable("the broker is shutting down")),
         }
     }
 
-    /// Long poll: like [`HttpBatchApiBackend::read_until`], but if there are no rows, calls `on_wait` and waits for some until
+    /// Long poll: like [`StreamService::read_until`], but if there are no rows, calls `on_wait` and waits for some
+    /// until
     /// `deadline`.
     ///
     /// # Errors
-    /// As [`HttpBatchApiBackend::read_until`].
+    /// As [`StreamService::read_until`].
     pub async fn read_or_wait(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         request: &ReadRequest,
         deadline: Instant,
         on_wait: impl FnOnce(),
-    ) -> Result<Arc<CachedReadPage>, BatchApiError> {
+    ) -> Result<Arc<CachedReadPage>, RequestError> {
         let tick = self.wait_for_tick(stream, request, deadline).await;
         let page = self.read_shared(stream, request, MAX_PAGE_BYTES, tick).await?;
         if !page.is_empty() || Instant::now() >= deadline || self.is_finished(stream, request, page.next).await? {
@@ -453,16 +450,17 @@ impl HttpBatchApiBackend {
     /// empty before the deadline if the filter matches nothing.
     ///
     /// # Errors
-    /// As [`HttpBatchApiBackend::read_until`], 410 if the stream is deleted, 503 if it is stopped or the broker is shutting
+    /// As [`StreamService::read_until`], `Gone` if the stream is deleted, `Unavailable` if it is stopped or the broker
+    /// is shutting
     /// down.
     pub(crate) async fn read_next(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         request: &ReadRequest,
         watch: &NewRowsSubscription,
         max_bytes: usize,
         deadline: Instant,
-    ) -> Result<Arc<CachedReadPage>, BatchApiError> {
+    ) -> Result<Arc<CachedReadPage>, RequestError> {
         self.check_can_wait(stream)?;
         let mut tick = self.wait_for_tick(stream, request, deadline).await;
         let head = stream.head();
@@ -481,19 +479,20 @@ impl HttpBatchApiBackend {
     }
 
     /// Fails if the broker is shutting down or the stream is no longer served.
-    fn check_can_wait(&self, stream: &BatchApiStreamHandle) -> Result<(), BatchApiError> {
+    fn check_can_wait(&self, stream: &DurableStream) -> Result<(), RequestError> {
         if self.waiters.is_stopping() {
-            Err(BatchApiError::unavailable("the broker is shutting down"))
+            Err(RequestError::unavailable("the broker is shutting down"))
         } else {
             self.check_served(stream)
         }
     }
 
-    /// Maps a failed read to an error: shutdown or a stopped stream if that explains it, otherwise a logged 503.
-    pub(super) fn read_failed(&self, stream: &BatchApiStreamHandle, detail: &str) -> BatchApiError {
+    /// Maps a failed read to an error: shutdown or a stopped stream if that explains it, otherwise a logged
+    /// `Unavailable`.
+    pub(super) fn read_failed(&self, stream: &DurableStream, detail: &str) -> RequestError {
         let log_and_fail = || {
             tracing::error!(detail, stream = stream.served.name, "cannot read the stream's rows");
-            BatchApiError::unavailable("cannot read the stream's rows; see the broker's log")
+            RequestError::unavailable("cannot read the stream's rows; see the broker's log")
         };
         self.check_can_wait(stream).err().unwrap_or_else(log_and_fail)
     }
@@ -502,12 +501,7 @@ impl HttpBatchApiBackend {
 impl NewRowsSubscription {
     /// Waits until the stream's head differs from `head`, the stream stops or the broker shuts down. Returns false on
     /// timeout.
-    pub(crate) async fn wait_for_rows(
-        &self,
-        stream: &BatchApiStreamHandle,
-        head: Option<i64>,
-        deadline: Instant,
-    ) -> bool {
+    pub(crate) async fn wait_for_rows(&self, stream: &DurableStream, head: Option<i64>, deadline: Instant) -> bool {
         let _sleeper = WaitingReaderGuard::new(&stream.served.long_polls);
         loop {
             let advanced = self.advanced.notified();

@@ -6,8 +6,8 @@ use streamcast_journal::{PageEncodeError, PageEncoder, RowPage, StoredRow};
 use streamcast_proto::{RowProjection, RowProjector};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::entries::error::BatchApiError;
-use crate::entries::service::{BatchApiStreamHandle, HttpBatchApiBackend};
+use crate::entries::error::RequestError;
+use crate::entries::service::{DurableStream, StreamService};
 
 /// The projection of a read. A large one holds filter memory budget until it is dropped.
 pub struct ReadProjection {
@@ -16,14 +16,14 @@ pub struct ReadProjection {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Resolves the comma-separated `names` against the stream's schema.
     ///
     /// # Errors
-    /// 400 if the list is invalid for this stream, 429 if the filter memory budget is exhausted.
-    pub fn projection(&self, stream: &BatchApiStreamHandle, names: &str) -> Result<Arc<ReadProjection>, BatchApiError> {
+    /// `Invalid` if the list is invalid for this stream, `Busy` if the filter memory budget is exhausted.
+    pub fn projection(&self, stream: &DurableStream, names: &str) -> Result<Arc<ReadProjection>, RequestError> {
         let fields = RowProjection::parse(names, stream.served.schema.as_ref())
-            .map_err(|error| BatchApiError::invalid(error.to_string()))?;
+            .map_err(|error| RequestError::invalid(error.to_string()))?;
         Ok(Arc::new(ReadProjection { _permit: self.reserve_filter_memory(fields.memory_bytes())?, fields }))
     }
 }

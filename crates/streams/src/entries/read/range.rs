@@ -11,8 +11,8 @@ use streamcast_sys::now_us;
 use super::page::ReadRequest;
 use super::projection::ProjectingEncoder;
 use crate::ErrorKind;
-use crate::entries::error::BatchApiError;
-use crate::entries::service::{BatchApiStreamHandle, HttpBatchApiBackend};
+use crate::entries::error::RequestError;
+use crate::entries::service::{DurableStream, StreamService};
 
 /// Size at which a chunk of snapshot rows ends.
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
@@ -39,23 +39,24 @@ impl ReadRequest {
     }
 }
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Resolves `params` and sets the start and the bound of `request`. A snapshot continues at the request's cursor.
     ///
     /// # Errors
-    /// 400 if the parameters are refused, 410 if their rows cannot be read, 429 or 503 if they cannot be resolved now.
+    /// `Invalid` if the parameters are refused, `Gone` if their rows cannot be read, `Busy` or `Unavailable` if they
+    /// cannot be resolved now.
     pub async fn resolve_range(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         params: RangeParams,
         request: &mut ReadRequest,
-    ) -> Result<(), BatchApiError> {
+    ) -> Result<(), RequestError> {
         if params.is_empty() {
             return Ok(());
         }
         let frontier = stream.end();
         if request.after.is_some_and(|after| after > frontier) {
-            return Err(BatchApiError::invalid_cursor());
+            return Err(RequestError::invalid_cursor());
         }
         let range = RangeRequest {
             // The read itself resolves a cursor, so only the end is looked up for it.
@@ -87,12 +88,12 @@ impl HttpBatchApiBackend {
     /// Returns the exclusive end offset of a read, or `None` if all rows committed before the call belong to it.
     ///
     /// # Errors
-    /// 503 if the log cannot be read.
+    /// `Unavailable` if the log cannot be read.
     pub(crate) async fn bound_end(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         request: &ReadRequest,
-    ) -> Result<Option<i64>, BatchApiError> {
+    ) -> Result<Option<i64>, RequestError> {
         let Some(bound) = &request.bound else { return Ok(None) };
         let log = self.seek.log(stream.journal_id, &stream.served.shared);
         if let Some(until_us) = bound.until_us.filter(|at| bound.end.get().is_none() && log.may_have_reached(*at)) {
@@ -105,13 +106,13 @@ impl HttpBatchApiBackend {
     /// Whether a read that continues at `after` has returned all its rows.
     ///
     /// # Errors
-    /// 503 if the log cannot be read.
+    /// `Unavailable` if the log cannot be read.
     pub async fn is_finished(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         request: &ReadRequest,
         after: Option<i64>,
-    ) -> Result<bool, BatchApiError> {
+    ) -> Result<bool, RequestError> {
         let end = self.bound_end(stream, request).await?;
         Ok(end.is_some_and(|end| after.unwrap_or(stream.served.first_offset) >= end))
     }
@@ -119,18 +120,18 @@ impl HttpBatchApiBackend {
     /// Returns the rows of `snapshot` from the offset `from` on that fit in `left`.
     ///
     /// # Errors
-    /// 503 if rows were erased since the snapshot was taken.
+    /// `Unavailable` if rows were erased since the snapshot was taken.
     pub(super) fn snapshot_chunk(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         wanted: &ReadRequest,
         snapshot: &LatestSnapshot,
         from: i64,
         left: RemainingResponseLimits,
-    ) -> Result<ReplayPage, BatchApiError> {
+    ) -> Result<ReplayPage, RequestError> {
         self.check_served(stream)?;
         if stream.served.erased.has_erasure_from(snapshot.end()) {
-            return Err(BatchApiError::unavailable("an erasure interrupted the snapshot; request it again"));
+            return Err(RequestError::unavailable("an erasure interrupted the snapshot; request it again"));
         }
         let (mut encoder, mut rows) = (ProjectingEncoder::new(wanted.projection.clone()), 0);
         let next = snapshot.rows_from(from).find(|row| {
@@ -147,17 +148,17 @@ impl HttpBatchApiBackend {
         Ok(ReplayPage::Rows { data, rows, next: next.map_or(snapshot.end(), |row| row.offset), done })
     }
 
-    fn seek_failed(&self, stream: &BatchApiStreamHandle, error: SeekError) -> BatchApiError {
+    fn seek_failed(&self, stream: &DurableStream, error: SeekError) -> RequestError {
         match error {
-            SeekError::Busy => BatchApiError::busy(error.to_string()),
-            SeekError::Stopping => self.check_served(stream).err().unwrap_or_else(BatchApiError::not_served),
+            SeekError::Busy => RequestError::busy(error.to_string()),
+            SeekError::Stopping => self.check_served(stream).err().unwrap_or_else(RequestError::not_served),
             SeekError::Refused(ReplayRefusal::Evicted { earliest, .. }) => stream.evicted(earliest),
             SeekError::Read(_) | SeekError::Refused(_) => self.read_failed(stream, &error.to_string()),
             SeekError::TooLarge { .. } => {
-                BatchApiError::new(ErrorKind::Invalid, "snapshot_too_large", error.to_string())
+                RequestError::new(ErrorKind::Invalid, "snapshot_too_large", error.to_string())
             }
             SeekError::Invalid(_) | SeekError::Rejected(_) | SeekError::SearchLimit { .. } | SeekError::NoKey => {
-                BatchApiError::invalid(error.to_string())
+                RequestError::invalid(error.to_string())
             }
         }
     }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use streamcast_sys::{BudgetReservation, MemoryConsumer, SharedMemoryBudget};
 
 use super::CelValidator;
-use crate::entries::error::BatchApiError;
+use crate::entries::error::RequestError;
 
 /// Limit on the cached validators, also without a memory limit.
 const MAX_CACHED_BYTES: usize = 256 << 20;
@@ -64,8 +64,8 @@ impl ValidatorMemory {
     /// Reserves `bytes`, or all that validators may ever use if that is less. Evicts large validators to make room.
     ///
     /// # Errors
-    /// 429 if the budget is exhausted.
-    pub(super) fn reserve(&self, bytes: usize) -> Result<BudgetReservation, BatchApiError> {
+    /// `Busy` if the budget is exhausted.
+    pub(super) fn reserve(&self, bytes: usize) -> Result<BudgetReservation, RequestError> {
         let mut reservation = self.budget.reservation(MemoryConsumer::Validators);
         if bytes <= ALWAYS_ADMITTED_BYTES {
             reservation.resize(bytes);
@@ -77,7 +77,7 @@ impl ValidatorMemory {
             let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
             let Some((_, largest)) = cached.pop_if(|(other, _)| *other > ALWAYS_ADMITTED_BYTES) else {
                 self.budget.count_refusals(MemoryConsumer::Validators, 1);
-                return Err(BatchApiError::busy("the memory budget for validators is exhausted; retry later"));
+                return Err(RequestError::busy("the memory budget for validators is exhausted; retry later"));
             };
             self.evict(&largest);
         }

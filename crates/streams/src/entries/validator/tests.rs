@@ -5,11 +5,11 @@ use std::time::Duration;
 use super::*;
 use crate::ErrorKind;
 
-fn compile_new(source: &str) -> Result<CelValidator, BatchApiError> {
+fn compile_new(source: &str) -> Result<CelValidator, RequestError> {
     CelValidator::compile_new(source, &Arc::default())
 }
 
-fn compile_stored(source: &str) -> Result<CelValidator, BatchApiError> {
+fn compile_stored(source: &str) -> Result<CelValidator, RequestError> {
     CelValidator::compile_stored(source, &Arc::default())
 }
 

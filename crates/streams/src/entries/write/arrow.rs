@@ -8,41 +8,42 @@ use streamcast_proto::{PublishFrameError, truncate_detail};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::ErrorKind;
-use crate::entries::error::BatchApiError;
+use crate::entries::error::RequestError;
 use crate::entries::limits::{MAX_BODY_BYTES, MAX_ENTRIES, MAX_ENTRY_BYTES};
 use crate::entries::memory_budget::shrink_to;
-use crate::entries::service::{BatchApiStreamHandle, HttpBatchApiBackend};
+use crate::entries::service::{DurableStream, StreamService};
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Returns the rows of the IPC stream `body` as JSON lines, with their memory reservation. The size limits of a
     /// JSON insert apply to them.
     ///
     /// # Errors
-    /// 400 for an invalid stream, 422 if its columns or values do not fit, 413 above a limit, 429 without memory.
+    /// `Invalid` for an invalid stream, `Unprocessable` if its columns or values do not fit, `TooLarge` above a limit,
+    /// `Busy` without memory.
     pub async fn arrow_to_ndjson(
         &self,
-        stream: &Arc<BatchApiStreamHandle>,
+        stream: &Arc<DurableStream>,
         (permit, body): (Option<OwnedSemaphorePermit>, Bytes),
-    ) -> Result<(Option<OwnedSemaphorePermit>, Bytes), BatchApiError> {
+    ) -> Result<(Option<OwnedSemaphorePermit>, Bytes), RequestError> {
         let format = stream.arrow_format(None)?;
         // A small body can expand, so the largest result is reserved. Holding two reservations could deadlock.
         drop(permit);
         let permit = self.reserve_body_memory(MAX_BODY_BYTES).await?;
         let convert = move || {
             let rows = PublishedArrowRows::decode(&body, &format).map_err(|error| match &error {
-                PublishFrameError::BadFrame(detail) => BatchApiError::invalid(truncate_detail(detail)),
+                PublishFrameError::BadFrame(detail) => RequestError::invalid(truncate_detail(detail)),
                 PublishFrameError::Rejected(detail) => {
-                    BatchApiError::new(ErrorKind::Unprocessable, "validation_failed", truncate_detail(detail))
+                    RequestError::new(ErrorKind::Unprocessable, "validation_failed", truncate_detail(detail))
                 }
             })?;
             if rows.first_seq.is_some() {
-                return Err(BatchApiError::invalid("streamcast.seq is only supported on WebSocket connections"));
+                return Err(RequestError::invalid("streamcast.seq is only supported on WebSocket connections"));
             }
             let mut lines = rows.ndjson.trim_ascii_end().split(|byte| *byte == b'\n').enumerate();
             if rows.ndjson.len() > MAX_BODY_BYTES
                 || lines.any(|(index, line)| index >= MAX_ENTRIES || line.len() > MAX_ENTRY_BYTES)
             {
-                return Err(BatchApiError::too_large(format!(
+                return Err(RequestError::too_large(format!(
                     "as JSON, the rows exceed {MAX_BODY_BYTES} bytes, {MAX_ENTRIES} entries or {MAX_ENTRY_BYTES} bytes \
                      per entry"
                 )));

@@ -7,14 +7,14 @@ use streamcast_journal::{Command, DeletedStream, StreamAdminMetadataSnapshot};
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
 use streamcast_sys::now_us;
 
-use crate::entries::error::BatchApiError;
-use crate::entries::service::HttpBatchApiBackend;
+use crate::entries::error::RequestError;
+use crate::entries::service::StreamService;
 
 /// Delay before a failed purge is retried.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-impl HttpBatchApiBackend {
-    /// Makes requests for a stream whose deletion is durable fail with 410.
+impl StreamService {
+    /// Makes requests for a stream whose deletion is durable fail with `Gone`.
     pub fn record_deletion(&self, deleted: &DeletedStream) {
         self.recorded.lock().unwrap_or_else(PoisonError::into_inner).deleted.push(deleted.clone());
         self.forget(deleted.stream);
@@ -80,14 +80,14 @@ impl HttpBatchApiBackend {
         }
     }
 
-    async fn try_purge_deleted(&self, deleted: &DeletedStream) -> Result<(), BatchApiError> {
+    async fn try_purge_deleted(&self, deleted: &DeletedStream) -> Result<(), RequestError> {
         let purged = self.run_write_command(Command::PurgeDeleted { stream: deleted.stream }).await;
         // Remove the deleted stream's files even if purging its rows from the journal failed: on a full disk, that
         // purge needs the space they free.
         let manager = Arc::clone(&self.manager);
         let owned = deleted.clone();
         let remove =
-            move || manager.remove_storage(&owned).map_err(|it| BatchApiError::unavailable(it.coded().to_string()));
+            move || manager.remove_storage(&owned).map_err(|it| RequestError::unavailable(it.coded().to_string()));
         self.removal_pool.run(remove).await?;
         purged?;
         self.scrub_until_done().await?;

@@ -17,12 +17,12 @@ use streamcast_sys::now_us;
 use super::fingerprint::RequestFingerprint;
 use crate::ErrorKind;
 use crate::entries::body::{for_each_member, parse_idempotency_key, parse_span, syntax_error};
-use crate::entries::error::BatchApiError;
+use crate::entries::error::RequestError;
 use crate::entries::limits::{INLINE_BODY_BYTES, MAX_ERASED_ENTRIES, MAX_PAGE_ROWS};
 use crate::entries::read::follow::StreamingRead;
 use crate::entries::read::page::ReadRequest;
 use crate::entries::scan::{JsonScanner, JsonSpan};
-use crate::entries::service::{BatchApiStreamHandle, HttpBatchApiBackend, unexpected_outcome};
+use crate::entries::service::{DurableStream, StreamService, unexpected_outcome};
 use crate::entries::time::rfc3339_millis;
 
 /// Selects the entries that an erasure removes.
@@ -40,8 +40,9 @@ struct EraseRowsRequest {
 }
 
 impl EraseRowsRequest {
-    /// Parses an erasure request. Fails with 400 if it is malformed and with 413 if it names too many entries.
-    fn parse(stream: &BatchApiStreamHandle, body: &[u8]) -> Result<Self, BatchApiError> {
+    /// Parses an erasure request. Fails with `Invalid` if it is malformed and with `TooLarge` if it names too many
+    /// entries.
+    fn parse(stream: &DurableStream, body: &[u8]) -> Result<Self, RequestError> {
         let (mut key, mut target) = (None, None);
         for_each_member(body, &mut JsonScanner::new(body), |member, scanner| {
             let parsed = match member {
@@ -55,25 +56,21 @@ impl EraseRowsRequest {
                 )?),
                 "offsets" => RowsToErase::Entries(parse_offsets(stream, body, scanner.value().map_err(syntax_error)?)?),
                 "where" => RowsToErase::Matching(parse_filter(stream, body, scanner.value().map_err(syntax_error)?)?),
-                _ => return Err(BatchApiError::invalid(format!("unknown member {member:?}"))),
+                _ => return Err(RequestError::invalid(format!("unknown member {member:?}"))),
             };
             match target.replace(parsed) {
                 None => Ok(()),
-                Some(_) => Err(BatchApiError::invalid("give exactly one of entryIds, offsets and where")),
+                Some(_) => Err(RequestError::invalid("give exactly one of entryIds, offsets and where")),
             }
         })?;
-        let target = target.ok_or_else(|| BatchApiError::invalid("entryIds, offsets or where is missing"))?;
+        let target = target.ok_or_else(|| RequestError::invalid("entryIds, offsets or where is missing"))?;
         Ok(Self { key, target })
     }
 }
 
 /// Parses the `where` member of an erasure. An empty filter is rejected: JSON encoders produce one from undefined
 /// values, and it would match every entry.
-fn parse_filter(
-    stream: &BatchApiStreamHandle,
-    body: &[u8],
-    span: JsonSpan,
-) -> Result<Arc<CompiledFilter>, BatchApiError> {
+fn parse_filter(stream: &DurableStream, body: &[u8], span: JsonSpan) -> Result<Arc<CompiledFilter>, RequestError> {
     let message = match parse_unique(&body[span.start..span.end]) {
         Ok(JsonValue::Object(terms)) if terms.is_empty() => {
             "where must name at least one column; an empty filter would erase every entry"
@@ -87,14 +84,14 @@ fn parse_filter(
             "where has a duplicate key; name each column once, with a list of values"
         }
     };
-    Err(BatchApiError::new(ErrorKind::Invalid, "invalid_where", message))
+    Err(RequestError::new(ErrorKind::Invalid, "invalid_where", message))
 }
 
 /// Decodes entry ids into sorted, deduplicated offsets.
-fn parse_entry_ids(stream: &BatchApiStreamHandle, ids: &JsonValue) -> Result<Vec<i64>, BatchApiError> {
-    let JsonValue::Array(ids) = ids else { return Err(BatchApiError::invalid("entryIds must be an array")) };
+fn parse_entry_ids(stream: &DurableStream, ids: &JsonValue) -> Result<Vec<i64>, RequestError> {
+    let JsonValue::Array(ids) = ids else { return Err(RequestError::invalid("entryIds must be an array")) };
     if ids.is_empty() {
-        return Err(BatchApiError::invalid("entryIds must not be empty"));
+        return Err(RequestError::invalid("entryIds must not be empty"));
     }
     if ids.len() > MAX_ERASED_ENTRIES {
         return Err(too_many_entries());
@@ -106,7 +103,7 @@ fn parse_entry_ids(stream: &BatchApiStreamHandle, ids: &JsonValue) -> Result<Vec
             _ => None,
         }
         .ok_or_else(|| {
-            BatchApiError::new(ErrorKind::Invalid, "invalid_entry_id", "not an entry id of this stream")
+            RequestError::new(ErrorKind::Invalid, "invalid_entry_id", "not an entry id of this stream")
                 .with_details(json!({"index": index}))
         })
     };
@@ -117,42 +114,43 @@ fn parse_entry_ids(stream: &BatchApiStreamHandle, ids: &JsonValue) -> Result<Vec
 }
 
 /// Parses the `offsets` member into sorted, deduplicated offsets.
-fn parse_offsets(stream: &BatchApiStreamHandle, body: &[u8], span: JsonSpan) -> Result<Vec<i64>, BatchApiError> {
+fn parse_offsets(stream: &DurableStream, body: &[u8], span: JsonSpan) -> Result<Vec<i64>, RequestError> {
     let mut offsets: Vec<i64> = streamcast_proto::json::deserialize(&body[span.start..span.end]).unwrap_or_default();
     if offsets.is_empty() {
-        return Err(BatchApiError::invalid("offsets must be a non-empty array of integers"));
+        return Err(RequestError::invalid("offsets must be a non-empty array of integers"));
     }
     if offsets.len() > MAX_ERASED_ENTRIES {
         return Err(too_many_entries());
     }
     let end = stream.end();
     if let Some(offset) = offsets.iter().find(|offset| !(1..end).contains(*offset)) {
-        return Err(BatchApiError::invalid(format!("offset {offset} does not exist; the next offset is {end}")));
+        return Err(RequestError::invalid(format!("offset {offset} does not exist; the next offset is {end}")));
     }
     offsets.sort_unstable();
     offsets.dedup();
     Ok(offsets)
 }
 
-fn too_many_entries() -> BatchApiError {
-    BatchApiError::too_large(format!("the erasure exceeds the limit of {MAX_ERASED_ENTRIES} entries"))
+fn too_many_entries() -> RequestError {
+    RequestError::too_large(format!("the erasure exceeds the limit of {MAX_ERASED_ENTRIES} entries"))
 }
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Erases entries. Once this returns no read sees them; their bytes are purged in the background.
     ///
     /// # Errors
-    /// 409 if the idempotency key was used with another body or the stream has a history guard, 413 for too many
-    /// entries, 429 if there is no memory for a large filter. Also any error of `reauthorize`, which is called just
+    /// `Conflict` if the idempotency key was used with another body or the stream has a history guard, `TooLarge` for
+    /// too many
+    /// entries, `Busy` if there is no memory for a large filter. Also any error of `reauthorize`, which is called just
     /// before the erasure starts.
     pub async fn erase(
         self: &Arc<Self>,
-        stream: &Arc<BatchApiStreamHandle>,
+        stream: &Arc<DurableStream>,
         body: Bytes,
-        reauthorize: impl FnOnce() -> Result<(), BatchApiError>,
-    ) -> Result<CommittedRowErasure, BatchApiError> {
+        reauthorize: impl FnOnce() -> Result<(), RequestError>,
+    ) -> Result<CommittedRowErasure, RequestError> {
         if self.manager.config().has_history_guard(&stream.served.name) {
-            return Err(BatchApiError::guarded(&stream.served.name));
+            return Err(RequestError::guarded(&stream.served.name));
         }
         let (of, text) = (Arc::clone(stream), body.clone());
         let parse = move || EraseRowsRequest::parse(&of, &text);
@@ -208,10 +206,10 @@ impl HttpBatchApiBackend {
     /// column. Returns the stored result if the original request succeeded, otherwise `error`.
     async fn replay_receipt_or(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         body: Bytes,
-        error: BatchApiError,
-    ) -> Result<CommittedRowErasure, BatchApiError> {
+        error: RequestError,
+    ) -> Result<CommittedRowErasure, RequestError> {
         if error.code != "invalid_where" {
             return Err(error);
         }
@@ -227,23 +225,23 @@ impl HttpBatchApiBackend {
     /// Returns the stored result of an earlier erasure with the same idempotency key and body, if any.
     async fn find_receipt(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         keyed: Option<IdempotencyKey>,
-    ) -> Result<Option<CommittedRowErasure>, BatchApiError> {
+    ) -> Result<Option<CommittedRowErasure>, RequestError> {
         let (id, Some(keyed)) = (stream.journal_id, keyed) else { return Ok(None) };
         match self.query(move |journal| journal.find_earlier_erasure(id, &keyed, now_us())).await? {
             Some(RowErasureOutcome::Recorded(marker)) => Ok(Some(marker)),
-            Some(RowErasureOutcome::KeyReused) => Err(BatchApiError::key_reused()),
+            Some(RowErasureOutcome::KeyReused) => Err(RequestError::key_reused()),
             _ => Ok(None),
         }
     }
 
     async fn run_erasure(
         self: &Arc<Self>,
-        stream: &Arc<BatchApiStreamHandle>,
+        stream: &Arc<DurableStream>,
         target: RowsToErase,
         keyed: Option<IdempotencyKey>,
-    ) -> Result<CommittedRowErasure, BatchApiError> {
+    ) -> Result<CommittedRowErasure, RequestError> {
         let id = stream.journal_id;
         let offsets = match target {
             RowsToErase::Entries(offsets) => offsets,
@@ -262,19 +260,19 @@ impl HttpBatchApiBackend {
                 }
                 Ok(marker)
             }
-            RowErasureOutcome::KeyReused => Err(BatchApiError::key_reused()),
-            RowErasureOutcome::ReceiptsFull => Err(BatchApiError::too_many_keys()),
-            RowErasureOutcome::NotServed => self.check_served(stream).and_then(|()| Err(BatchApiError::not_served())),
-            RowErasureOutcome::OffsetsExhausted => Err(BatchApiError::unavailable("the stream has no offsets left")),
+            RowErasureOutcome::KeyReused => Err(RequestError::key_reused()),
+            RowErasureOutcome::ReceiptsFull => Err(RequestError::too_many_keys()),
+            RowErasureOutcome::NotServed => self.check_served(stream).and_then(|()| Err(RequestError::not_served())),
+            RowErasureOutcome::OffsetsExhausted => Err(RequestError::unavailable("the stream has no offsets left")),
         }
     }
 
     /// Returns the offsets of all entries up to the current head that match `filter`, in the journal, files and tables.
     async fn find_matching(
         self: &Arc<Self>,
-        stream: &Arc<BatchApiStreamHandle>,
+        stream: &Arc<DurableStream>,
         filter: Arc<CompiledFilter>,
-    ) -> Result<Vec<i64>, BatchApiError> {
+    ) -> Result<Vec<i64>, RequestError> {
         self.check_served(stream)?;
         let (end, mut offsets) = (stream.end(), Vec::new());
         // Replay only the live log. The search of the tables adapts the filter to the schema of each finished log.
@@ -304,11 +302,11 @@ impl HttpBatchApiBackend {
     /// match `filter` to `offsets`.
     async fn find_matching_by_replay(
         self: &Arc<Self>,
-        stream: &Arc<BatchApiStreamHandle>,
+        stream: &Arc<DurableStream>,
         after: Option<i64>,
         filter: ReplayFilter,
         offsets: &mut Vec<i64>,
-    ) -> Result<(), BatchApiError> {
+    ) -> Result<(), RequestError> {
         let request = ReadRequest {
             after,
             limit: MAX_PAGE_ROWS,
@@ -332,8 +330,8 @@ impl HttpBatchApiBackend {
     /// Returns up to `limit` of the stream's most recent erasures as JSON, newest first.
     ///
     /// # Errors
-    /// 503 if the journal cannot be read.
-    pub async fn erasures(&self, stream: &BatchApiStreamHandle, limit: usize) -> Result<Vec<Value>, BatchApiError> {
+    /// `Unavailable` if the journal cannot be read.
+    pub async fn erasures(&self, stream: &DurableStream, limit: usize) -> Result<Vec<Value>, RequestError> {
         let (id, limit) = (stream.journal_id, u32::try_from(limit).unwrap_or(u32::MAX));
         let markers = self.query(move |journal| journal.erasures(id, limit)).await?;
         Ok(markers.iter().map(|marker| erasure_view(stream, marker)).collect())
@@ -342,7 +340,7 @@ impl HttpBatchApiBackend {
 
 /// Renders an erasure marker as the JSON object that the API returns.
 #[must_use]
-pub fn erasure_view(stream: &BatchApiStreamHandle, marker: &CommittedRowErasure) -> Value {
+pub fn erasure_view(stream: &DurableStream, marker: &CommittedRowErasure) -> Value {
     json!({
         "batchId": stream.codec.batch_id(marker.ts_us, marker.offset),
         "committedAt": rfc3339_millis(marker.ts_us),

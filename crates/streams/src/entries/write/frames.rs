@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 
 use streamcast_journal::{FrameRefusal, FrameValidationRequest, FrameValidationResult, WriterJob};
 
-use crate::entries::error::BatchApiError;
+use crate::entries::error::RequestError;
 use crate::entries::limits::VALIDATION_TIMEOUT;
-use crate::entries::service::HttpBatchApiBackend;
+use crate::entries::service::StreamService;
 use crate::entries::validator::CelValidator;
 
 /// Time after which no further frame of a request is started, so that the checked frames are committed and other
 /// streams get the thread.
 const TIME_SLICE: Duration = Duration::from_millis(50);
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Answers the writer's validation requests, forever. Spawn this once on the HTTP runtime.
     pub async fn validate_frames(self: Arc<Self>) {
         let _vital = self.process.panic_monitor.guard("the frame validation task");
@@ -39,10 +39,10 @@ impl HttpBatchApiBackend {
     async fn check_frames(
         self: Arc<Self>,
         request: FrameValidationRequest,
-    ) -> Result<(u64, Vec<Option<FrameRefusal>>), BatchApiError> {
+    ) -> Result<(u64, Vec<Option<FrameRefusal>>), RequestError> {
         let catalog = self.manager.table();
         let served = catalog.find_by_journal_id(request.stream).filter(|served| !served.is_stopped.load(SeqCst));
-        let stream = self.stream(served.ok_or_else(BatchApiError::not_served)?)?;
+        let stream = self.stream(served.ok_or_else(RequestError::not_served)?)?;
         let current = stream.sync_validator(&request.validator);
         let Some(validator) = self.validator(&stream, &current).await? else {
             return Ok((current.version, vec![None; request.frames.len()]));

@@ -20,12 +20,12 @@ use super::fingerprint::RequestFingerprint;
 use super::ndjson;
 use crate::ErrorKind;
 use crate::entries::body::ParsedInsertRequest;
-use crate::entries::error::BatchApiError;
+use crate::entries::error::RequestError;
 use crate::entries::limits::{
     INLINE_BODY_BYTES, MAX_PUBLISH_WAIT, MAX_QUEUE_WAIT, MAX_STORED_BYTES, MAX_WAITING_INSERTS, VALIDATION_TIMEOUT,
 };
 use crate::entries::quotas::InsertRateLimits;
-use crate::entries::service::{BatchApiStreamHandle, HttpBatchApiBackend, VersionedRowValidator};
+use crate::entries::service::{DurableStream, StreamService, VersionedRowValidator};
 use crate::entries::validator::CelValidator;
 use crate::entries::{body, memory_budget};
 
@@ -79,11 +79,11 @@ struct ValidatedInsert {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-fn validator_changed() -> BatchApiError {
-    BatchApiError::unavailable("the stream's validator changed during the insert; retry")
+fn validator_changed() -> RequestError {
+    RequestError::unavailable("the stream's validator changed during the insert; retry")
 }
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Inserts the entries in `body`. Returns the committed batch and whether the response should list its entries.
     ///
     /// # Errors
@@ -91,15 +91,15 @@ impl HttpBatchApiBackend {
     /// waiting for the validator and before the commit.
     pub async fn insert(
         &self,
-        stream: &Arc<BatchApiStreamHandle>,
+        stream: &Arc<DurableStream>,
         (body, format): (Bytes, InsertBodyFormat),
         rates: &InsertRateLimits,
-        mut reauthorize: impl FnMut() -> Result<(), BatchApiError>,
-    ) -> Result<(CommittedBatch, bool), BatchApiError> {
+        mut reauthorize: impl FnMut() -> Result<(), RequestError>,
+    ) -> Result<(CommittedBatch, bool), RequestError> {
         for _ in 0..MAX_STALE_RETRIES {
             let current = stream.validator();
             let parsed = match stream.served.retired {
-                Some(_) => Err(BatchApiError::retired()),
+                Some(_) => Err(RequestError::retired()),
                 None => self.parse(stream, &current, (body.clone(), format), &mut reauthorize).await,
             };
             let ValidatedInsert { body: ParsedInsertRequest { return_entry_ids, rows, .. }, keyed, _permit } =
@@ -122,15 +122,15 @@ impl HttpBatchApiBackend {
                 AppendOutcome::Inserted { first, count, ts_us, duplicate } => {
                     return Ok((CommittedBatch { first, count, ts_us, duplicate }, return_entry_ids));
                 }
-                AppendOutcome::KeyReused => return Err(BatchApiError::key_reused()),
-                AppendOutcome::ReceiptsFull => return Err(BatchApiError::too_many_keys()),
+                AppendOutcome::KeyReused => return Err(RequestError::key_reused()),
+                AppendOutcome::ReceiptsFull => return Err(RequestError::too_many_keys()),
                 AppendOutcome::CommitFailed(detail) => {
                     self.check_served(stream)?;
-                    return Err(BatchApiError::unavailable(format!("nothing was inserted: {detail}")));
+                    return Err(RequestError::unavailable(format!("nothing was inserted: {detail}")));
                 }
                 AppendOutcome::Unavailable => {
                     let detail = "the replication log did not confirm the insert; its rows may or may not be stored";
-                    return Err(BatchApiError::unavailable(detail));
+                    return Err(RequestError::unavailable(detail));
                 }
                 // The batch was checked with an outdated validator, so get the current one from the writer.
                 AppendOutcome::StaleValidator => {
@@ -141,7 +141,7 @@ impl HttpBatchApiBackend {
                 | AppendOutcome::Refused { .. }
                 | AppendOutcome::Gap { .. }
                 | AppendOutcome::Fenced => {
-                    return Err(BatchApiError::unavailable("the writer returned no result for the insert"));
+                    return Err(RequestError::unavailable("the writer returned no result for the insert"));
                 }
             }
         }
@@ -152,15 +152,15 @@ impl HttpBatchApiBackend {
     /// inserts do not wait.
     ///
     /// # Errors
-    /// 429 if too many inserts are waiting. Nothing has been inserted at that point.
+    /// `Busy` if too many inserts are waiting. Nothing has been inserted at that point.
     pub fn reserve_publish_wait(
         &self,
-        stream: &BatchApiStreamHandle,
-    ) -> Result<Option<[OwnedSemaphorePermit; 2]>, BatchApiError> {
+        stream: &DurableStream,
+    ) -> Result<Option<[OwnedSemaphorePermit; 2]>, RequestError> {
         if !stream.served.settings.inserts_wait {
             return Ok(None);
         }
-        let busy = || BatchApiError::busy("too many inserts are waiting for an Iceberg commit; retry later");
+        let busy = || RequestError::busy("too many inserts are waiting for an Iceberg commit; retry later");
         let acquire = |semaphore: &Arc<Semaphore>| Arc::clone(semaphore).try_acquire_owned().map_err(|_| busy());
         // Limit one stream's inserts that wait for an Iceberg commit to the number of permits still free, so that one
         // unreachable bucket cannot block inserts into other streams.
@@ -175,18 +175,18 @@ impl HttpBatchApiBackend {
     /// the request.
     ///
     /// # Errors
-    /// 503 if the batch is not published in time.
+    /// `Unavailable` if the batch is not published in time.
     pub async fn wait_published(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         inserted: &CommittedBatch,
         started: Instant,
-    ) -> Result<(), BatchApiError> {
+    ) -> Result<(), RequestError> {
         match self.manager.wait_published(stream.journal_id, inserted.end(), started + MAX_PUBLISH_WAIT) {
             Some(published) => published.await,
             // Report an error: the stream was stopped after the rows were committed to the journal, so they will not
             // reach the Iceberg table until it is started again.
-            None => Err(BatchApiError::unavailable(
+            None => Err(RequestError::unavailable(
                 "the entries are committed to the journal, but the stream was stopped before they reached \
                  the Iceberg table; retry with the same idempotency key once it is served again",
             )),
@@ -197,10 +197,10 @@ impl HttpBatchApiBackend {
     /// original succeeded, if the validator or schema has changed, the stream was retired or a quota was reached since.
     async fn replay_insert_or(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         body: Bytes,
-        error: BatchApiError,
-    ) -> Result<(CommittedBatch, bool), BatchApiError> {
+        error: RequestError,
+    ) -> Result<(CommittedBatch, bool), RequestError> {
         if !matches!(
             error.kind,
             ErrorKind::Conflict | ErrorKind::TooLarge | ErrorKind::Unprocessable | ErrorKind::Unavailable
@@ -218,7 +218,7 @@ impl HttpBatchApiBackend {
             Some(IdempotencyReceipt { body_hash: known, first_offset: first, count, ts_us }) if known == body_hash => {
                 Ok((CommittedBatch { first, count, ts_us, duplicate: true }, return_entry_ids))
             }
-            Some(_) => Err(BatchApiError::key_reused()),
+            Some(_) => Err(RequestError::key_reused()),
             None => Err(self.refuse_without_receipt(error).await),
         }
     }
@@ -227,12 +227,12 @@ impl HttpBatchApiBackend {
     /// on a blocking thread.
     ///
     /// # Errors
-    /// 503 if a validator stored by an earlier broker version no longer compiles, 429 if memory is short.
+    /// `Unavailable` if a validator stored by an earlier broker version no longer compiles, `Busy` if memory is short.
     pub(super) async fn validator(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         current: &VersionedRowValidator,
-    ) -> Result<Option<Arc<CelValidator>>, BatchApiError> {
+    ) -> Result<Option<Arc<CelValidator>>, RequestError> {
         let Some(source) = &current.source else { return Ok(None) };
         if let Some(validator) = current.compiled.get() {
             return Ok(Some(validator));
@@ -256,7 +256,7 @@ impl HttpBatchApiBackend {
                 }
             }
         }
-        Err(BatchApiError::unavailable(format!(
+        Err(RequestError::unavailable(format!(
             "the stream's validator does not compile in this broker version; replace or remove it: {}",
             compile_error.as_deref().unwrap_or_default()
         )))
@@ -265,11 +265,11 @@ impl HttpBatchApiBackend {
     /// Parses a body and validates its entries: inline if that is cheap, otherwise on a blocking thread.
     async fn parse(
         &self,
-        stream: &Arc<BatchApiStreamHandle>,
+        stream: &Arc<DurableStream>,
         current: &VersionedRowValidator,
         (body, format): (Bytes, InsertBodyFormat),
-        reauthorize: impl FnOnce() -> Result<(), BatchApiError>,
-    ) -> Result<ValidatedInsert, BatchApiError> {
+        reauthorize: impl FnOnce() -> Result<(), RequestError>,
+    ) -> Result<ValidatedInsert, RequestError> {
         let validator = self.validator(stream, current).await?;
         let is_quick = validator.as_ref().is_none_or(|validator| validator.can_run_inline(body.len()));
         let blank_bytes = stream.served.schema.as_ref().map_or(0, Schema::max_null_fill_bytes);
@@ -280,7 +280,7 @@ impl HttpBatchApiBackend {
         if !is_quick {
             let acquire = |semaphore: &Arc<Semaphore>| Arc::clone(semaphore).acquire_owned();
             let permits = async { (acquire(&stream.validation_slots).await, acquire(&self.validation_slots).await) };
-            let busy = |_| BatchApiError::busy("too many batches are waiting for validation; retry later");
+            let busy = |_| RequestError::busy("too many batches are waiting for validation; retry later");
             validator_permits = Some(tokio::time::timeout(MAX_VALIDATOR_WAIT, permits).await.map_err(busy)?);
             // Waiting for the validation permits may have taken long, so re-check authorization, stream state and
             // validator version before doing the expensive work.
@@ -329,11 +329,11 @@ impl HttpBatchApiBackend {
     /// Queues rows for the writer and waits for the outcome of their commit.
     async fn commit(
         &self,
-        stream: &BatchApiStreamHandle,
+        stream: &DurableStream,
         current: &VersionedRowValidator,
         rows: RowBatch,
         keyed: Option<IdempotencyKey>,
-    ) -> Result<AppendOutcome, BatchApiError> {
+    ) -> Result<AppendOutcome, RequestError> {
         let (count, bytes) = (rows.count() as i64, rows.body.len());
         self.reserve(&stream.served, count, bytes).await?;
         let (token, outcome) = self.waiters.register();
@@ -355,13 +355,13 @@ impl HttpBatchApiBackend {
             self.waiters.unregister(token);
             stream.served.shared.queued_rows.fetch_sub(count, Relaxed);
             self.process.load.queued_bytes.fetch_sub(bytes as i64, Relaxed);
-            return Err(BatchApiError::unavailable("the broker is shutting down"));
+            return Err(RequestError::unavailable("the broker is shutting down"));
         }
-        outcome.await.map_err(|_| BatchApiError::unavailable("the broker is shutting down"))
+        outcome.await.map_err(|_| RequestError::unavailable("the broker is shutting down"))
     }
 
     /// Reserves capacity in the writer's queue, polling with exponential backoff for up to [`MAX_QUEUE_WAIT`].
-    async fn reserve(&self, served: &ServedStream, rows: i64, bytes: usize) -> Result<(), BatchApiError> {
+    async fn reserve(&self, served: &ServedStream, rows: i64, bytes: usize) -> Result<(), RequestError> {
         let started = Instant::now();
         let mut backoff = Duration::from_millis(1);
         loop {
@@ -370,7 +370,7 @@ impl HttpBatchApiBackend {
                 return Ok(());
             }
             if started.elapsed() + backoff > MAX_QUEUE_WAIT {
-                return Err(BatchApiError::busy("the stream's write queue is full; retry later"));
+                return Err(RequestError::busy("the stream's write queue is full; retry later"));
             }
             tokio::time::sleep(backoff).await;
             backoff = (backoff * 2).min(Duration::from_millis(50));

@@ -8,17 +8,18 @@ use streamcast_proto::{PublishFrameFormat, PublishFrameParser, RowBatch, Schema,
 
 use super::insert::InsertBodyFormat;
 use crate::entries::body::{InvalidEntries, ParsedInsertRequest};
-use crate::entries::error::BatchApiError;
+use crate::entries::error::RequestError;
 use crate::entries::limits::{MAX_FAILURES, MAX_STORED_BYTES, VALIDATION_TIMEOUT};
 use crate::entries::quotas::InsertRateLimits;
-use crate::entries::service::HttpBatchApiBackend;
+use crate::entries::service::StreamService;
 use crate::entries::validator::{CelValidator, with_validator_stack};
 
 /// Checks rows, one JSON object per line, against the stored validator `source`. Blocks for up to ten seconds.
 ///
 /// # Errors
-/// 422 listing the zero-based lines that fail, 400 if `source` does not compile, 503 after the time limit.
-pub fn check_ndjson_rows(source: &str, ndjson: &[u8]) -> Result<(), BatchApiError> {
+/// `Unprocessable` listing the zero-based lines that fail, `Invalid` if `source` does not compile, `Unavailable` after
+/// the time limit.
+pub fn check_ndjson_rows(source: &str, ndjson: &[u8]) -> Result<(), RequestError> {
     let check = || {
         let validator = CelValidator::compile_stored(source, &Default::default())?;
         let (parsed, invalid) = parse_lines(ndjson, None, &mut PublishFrameParser::new())?;
@@ -31,13 +32,14 @@ pub fn check_ndjson_rows(source: &str, ndjson: &[u8]) -> Result<(), BatchApiErro
     with_validator_stack(check)
 }
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Checks rows, one JSON object per line, against the schema and validator of the stream `name`, and commits them
     /// atomically. Returns their offsets. The limits on the number, size and depth of entries do not apply.
     ///
     /// # Errors
-    /// Those of an insert. 422 lists zero-based lines. After 429 nothing was stored, and the call can be repeated.
-    pub async fn insert_ndjson(&self, name: &str, ndjson: Bytes) -> Result<Range<i64>, BatchApiError> {
+    /// Those of an insert. `Unprocessable` lists zero-based lines. After `Busy` nothing was stored, and the call can be
+    /// repeated.
+    pub async fn insert_ndjson(&self, name: &str, ndjson: Bytes) -> Result<Range<i64>, RequestError> {
         let stream = self.find(name)?;
         if ndjson.is_empty() {
             let end = stream.end();
@@ -54,7 +56,7 @@ pub(super) fn parse_lines(
     ndjson: &[u8],
     schema: Option<&Schema>,
     parser: &mut PublishFrameParser,
-) -> Result<(ParsedInsertRequest, InvalidEntries), BatchApiError> {
+) -> Result<(ParsedInsertRequest, InvalidEntries), RequestError> {
     let (mut rows, mut invalid) = (RowBatch::default(), Vec::new());
     for (index, line) in ndjson.split_inclusive(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).enumerate() {
         match line.starts_with(b"{").then(|| parser.parse(schema, PublishFrameFormat::Plain, line)) {
@@ -63,10 +65,10 @@ pub(super) fn parse_lines(
             None => invalid.push((index, "expected an object".to_owned())),
         }
         if invalid.len() == MAX_FAILURES {
-            return Err(BatchApiError::validation_failed(&invalid, true));
+            return Err(RequestError::validation_failed(&invalid, true));
         }
         if rows.body.len() > MAX_STORED_BYTES {
-            return Err(BatchApiError::too_large(format!("the rows exceed the limit of {MAX_STORED_BYTES} bytes")));
+            return Err(RequestError::too_large(format!("the rows exceed the limit of {MAX_STORED_BYTES} bytes")));
         }
     }
     Ok((ParsedInsertRequest { key: None, return_entry_ids: false, rows }, invalid))

@@ -10,8 +10,8 @@ use streamcast_sys::{now_us, should_log_blocker};
 use tokio::sync::Notify;
 
 use super::deleted::RETRY_INTERVAL;
-use crate::entries::error::BatchApiError;
-use crate::entries::service::{HttpBatchApiBackend, unexpected_outcome};
+use crate::entries::error::RequestError;
+use crate::entries::service::{StreamService, unexpected_outcome};
 
 /// Bounds of the exponential backoff between attempts to purge erased rows. A purge can take long, because replaced
 /// files are kept for a grace period for the Iceberg table's readers.
@@ -127,7 +127,7 @@ impl ErasedRowPurgeTasks {
     }
 }
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Age in seconds, rounded up, of the oldest erasure or deletion that is not yet purged; 0 if there is none.
     #[must_use]
     pub fn unpurged_age_s(&self) -> usize {
@@ -168,7 +168,7 @@ impl HttpBatchApiBackend {
 
     /// Makes one attempt to purge the stream's erased rows from storage. Returns false if there is nothing left to
     /// purge.
-    async fn purge_pass(&self, stream: u32, progress: &mut ErasedRowPurgeProgress) -> Result<bool, BatchApiError> {
+    async fn purge_pass(&self, stream: u32, progress: &mut ErasedRowPurgeProgress) -> Result<bool, RequestError> {
         let oldest = progress.oldest;
         let unpurged = self.query(move |journal| journal.unpurged(stream, oldest)).await?;
         self.purges.set_pending_since(stream, unpurged.map(|(_, _, since_us)| since_us));
@@ -197,7 +197,7 @@ impl HttpBatchApiBackend {
     }
 
     /// Scrubs the journal of all rows deleted so far, retrying with backoff until a scrub completes.
-    pub(crate) async fn scrub_until_done(&self) -> Result<(), BatchApiError> {
+    pub(crate) async fn scrub_until_done(&self) -> Result<(), RequestError> {
         let (since, mut backoff) = (Instant::now(), MIN_BACKOFF);
         while !self.scrub(since).await? {
             tokio::time::sleep(backoff).await;
@@ -208,7 +208,7 @@ impl HttpBatchApiBackend {
 
     /// Scrubs deleted data from the SQLite journal by overwriting its free pages and resetting its WAL. Returns true
     /// once a scrub that started after `since` has completed, or false if the caller must retry later.
-    async fn scrub(&self, since: Instant) -> Result<bool, BatchApiError> {
+    async fn scrub(&self, since: Instant) -> Result<bool, RequestError> {
         let mut scrubs = self.purges.scrubs.lock().await;
         if scrubs.completed.is_some_and(|started| started > since) {
             return Ok(true);

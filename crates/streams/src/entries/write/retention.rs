@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::entries::error::BatchApiError;
-use crate::entries::service::{BatchApiStreamHandle, HttpBatchApiBackend};
+use crate::entries::error::RequestError;
+use crate::entries::service::{DurableStream, StreamService};
 
 /// A stream's retention limits, and how far retention has removed its old rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,12 +19,12 @@ pub struct RetentionStatus {
     pub pending: Option<(i64, i64)>,
 }
 
-impl HttpBatchApiBackend {
+impl StreamService {
     /// Returns the stream's retention status.
     ///
     /// # Errors
-    /// 503 if the stream metadata cannot be read.
-    pub async fn retention(&self, stream: &Arc<BatchApiStreamHandle>) -> Result<RetentionStatus, BatchApiError> {
+    /// `Unavailable` if the stream metadata cannot be read.
+    pub async fn retention(&self, stream: &Arc<DurableStream>) -> Result<RetentionStatus, RequestError> {
         let (manager, served) = (Arc::clone(&self.manager), Arc::clone(&stream.served));
         let read = move || manager.retention(&served);
         let status =

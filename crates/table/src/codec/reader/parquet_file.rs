@@ -11,14 +11,14 @@ use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder, RowSelection, RowSelector,
 };
 use parquet::file::metadata::ParquetMetaData;
-use streamcast_columnar::{OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout};
+use streamcast_columnar::{OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout, conform};
 use streamcast_sys::throttle;
 
 use super::plan;
 use super::source::ParquetSource;
+use crate::codec::bands;
 use crate::codec::integrity::{checksum, footer};
 use crate::codec::stats::file_stats;
-use crate::codec::{bands, conform};
 use crate::{DataFile, TableFileNames as _};
 
 /// A Parquet file whose footer has been decoded and checked against a table layout.

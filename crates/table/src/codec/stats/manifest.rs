@@ -18,7 +18,7 @@ use parquet::arrow::ArrowWriter;
 use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use parquet::basic::Compression;
 use parquet::file::properties::WriterProperties;
-use streamcast_columnar::{UTC_ZONE, catch_decode_panic};
+use streamcast_columnar::{ColumnarError, UTC_ZONE, catch_decode_panic};
 
 use super::log_stats::{LogColumnStats, LogStatistics, StatisticValue, is_prunable};
 use crate::codec::error::ParquetCodecError;

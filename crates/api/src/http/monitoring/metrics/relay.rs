@@ -1,6 +1,6 @@
 //! Metrics of a relay.
 
-use streamcast_sys::RelayCounters;
+use streamcast_sys::{RelayCounters, UpstreamLinks};
 
 use super::{MetricFamilies, total};
 
