@@ -176,7 +176,7 @@ mod tests {
         /// Commits `bytes` to the streams, samples `headroom`, and returns which streams are refused.
         fn sample(&mut self, bytes: [u64; 2], headroom: u64) -> [bool; 2] {
             for (stream, bytes) in self.streams.iter().zip(bytes) {
-                stream.frame_bytes_total.fetch_add(bytes, Relaxed);
+                stream.metrics.frame_bytes_total.fetch_add(bytes, Relaxed);
             }
             let is_refusing = self.charges.update(&self.streams, headroom, LOW);
             let refused = self.streams.each_ref().map(|stream| stream.status.get().is_refused_for_space);

@@ -113,7 +113,7 @@ fn claim_waits_for_a_backfill_and_admin_job_only_when_draining() {
     assert!(rig.claimed().0 >= 20, "the mark covers what the older holder had queued");
     let other = rig.shared[1].clone();
     rig.stop();
-    assert_eq!((Vec::from_iter(receiver.try_iter()), other.rows_total.load(Relaxed)), (vec![8, 60], 40));
+    assert_eq!((Vec::from_iter(receiver.try_iter()), other.metrics.rows_total.load(Relaxed)), (vec![8, 60], 40));
 }
 
 #[test]

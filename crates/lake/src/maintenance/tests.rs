@@ -149,7 +149,7 @@ fn fixture_with(
 fn register(
     lake: &TableMaintenanceService,
     record: &JournalStreamMetadata,
-    live: &metadata::LiveLogMetadata,
+    live: &streamcast_table::LiveLogMetadata,
     replay_published: bool,
     settings: MaintenanceSettings,
 ) -> Result<(), MaintenanceError> {

@@ -5,7 +5,6 @@ use std::fs;
 use streamcast_table::{LiveLogMetadata, system_schema};
 
 use super::*;
-use crate::TableLocations as _;
 use crate::metadata::files;
 
 /// Creates a data root with one stream whose table prefix is `published`, and returns the stream's metadata.
