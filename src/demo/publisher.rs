@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use streamcast_client::{ClientError, ConnectionOptions, PublishReply, PublisherConnection, StreamAddress};
+use streamcast_sys::Backoff;
 
 /// Maximum number of publish frames that a demo publisher leaves unacknowledged.
 const MAX_IN_FLIGHT_FRAMES: usize = 16;
@@ -47,18 +48,17 @@ impl DemoClock {
 
 /// Publishes the rows that `source` generates to a demo stream forever, reconnecting with exponential backoff.
 pub(crate) async fn publish(address: StreamAddress, mut source: impl DemoRowGenerator, clock: DemoClock) {
-    let mut backoff = MIN_BACKOFF;
+    let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
     loop {
         match PublisherConnection::open(&address, &ConnectionOptions::default(), None).await {
             Ok(publisher) => {
-                backoff = MIN_BACKOFF;
+                backoff.reset();
                 let error = publish_until_closed(publisher, &mut source, clock).await;
                 tracing::debug!(%error, stream = address.stream(), "demo publisher disconnected");
             }
             Err(error) => tracing::debug!(%error, stream = address.stream(), "demo publisher cannot connect"),
         }
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 

@@ -9,11 +9,10 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use streamcast_proto::DiagnosticDisplayExt as _;
-use streamcast_sys::LogRateLimiter;
+use streamcast_sys::{Backoff, LogRateLimiter};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -351,14 +350,14 @@ async fn run_pass(pass: BoxFuture<'static, Result<(), MaintenanceError>>) -> Res
 /// Counts a task's consecutive failures, to choose the retry delay and rate-limit warnings.
 struct FailureBackoff {
     failures: usize,
-    delays: ExponentialBackoff,
+    delays: Backoff,
     log_limiter: LogRateLimiter,
 }
 
 impl Default for FailureBackoff {
     fn default() -> Self {
-        let delays = ExponentialBuilder::new().with_min_delay(MIN_RETRY_DELAY).with_max_delay(MAX_RETRY_DELAY);
-        Self { failures: 0, delays: delays.without_max_times().build(), log_limiter: LogRateLimiter::default() }
+        let delays = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        Self { failures: 0, delays, log_limiter: LogRateLimiter::default() }
     }
 }
 
@@ -381,7 +380,7 @@ impl FailureBackoff {
             );
         }
         self.failures += 1;
-        self.delays.next().unwrap_or(MAX_RETRY_DELAY)
+        self.delays.next_delay()
     }
 
     fn succeeded(&mut self, stream: &StreamMaintenanceState, task_name: &'static str) {

@@ -13,7 +13,7 @@ use streamcast_journal::{
 };
 use streamcast_proto::{PublishFrameParser, RowBatch, Schema};
 use streamcast_session::ServedStream;
-use streamcast_sys::now_us;
+use streamcast_sys::{Backoff, now_us};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::fingerprint::RequestFingerprint;
@@ -363,17 +363,17 @@ impl StreamService {
     /// Reserves capacity in the writer's queue, polling with exponential backoff for up to [`MAX_QUEUE_WAIT`].
     async fn reserve(&self, served: &ServedStream, rows: i64, bytes: usize) -> Result<(), RequestError> {
         let started = Instant::now();
-        let mut backoff = Duration::from_millis(1);
+        let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(50));
         loop {
             if self.manager.table().reserve(served, rows, bytes, started.elapsed()) {
                 self.process.load.queued_bytes.fetch_add(bytes as i64, Relaxed);
                 return Ok(());
             }
-            if started.elapsed() + backoff > MAX_QUEUE_WAIT {
+            let delay = backoff.next_delay();
+            if started.elapsed() + delay > MAX_QUEUE_WAIT {
                 return Err(RequestError::busy("the stream's write queue is full; retry later"));
             }
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(Duration::from_millis(50));
+            tokio::time::sleep(delay).await;
         }
     }
 }

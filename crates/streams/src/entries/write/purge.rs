@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use streamcast_journal::{Command, CommandOutcome, ErasedRowPurgeCursor, WalResetOutcome};
-use streamcast_sys::{now_us, should_log_blocker};
+use streamcast_sys::{Backoff, now_us, should_log_blocker};
 use tokio::sync::Notify;
 
 use super::deleted::RETRY_INTERVAL;
@@ -150,18 +150,19 @@ impl StreamService {
                 rewritten_at: Instant::now(),
                 scrubbed: i64::MIN,
             };
-            let mut backoff = MIN_BACKOFF;
+            let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
             loop {
-                match service.purge_pass(stream, &mut progress).await {
+                let delay = match service.purge_pass(stream, &mut progress).await {
                     Ok(false) if service.purges.end(stream, &wakeup) => return,
-                    Ok(_) => {}
+                    Ok(_) => backoff.next_delay(),
                     Err(error) => {
                         tracing::warn!(%error, stream, "cannot purge erased rows, will retry");
-                        backoff = RETRY_INTERVAL;
+                        RETRY_INTERVAL
                     }
+                };
+                if tokio::time::timeout(delay, wakeup.notified()).await.is_ok() {
+                    backoff.reset();
                 }
-                let notified = tokio::time::timeout(backoff, wakeup.notified()).await.is_ok();
-                backoff = if notified { MIN_BACKOFF } else { (backoff * 2).min(MAX_BACKOFF) };
             }
         });
     }
@@ -198,10 +199,9 @@ impl StreamService {
 
     /// Scrubs the journal of all rows deleted so far, retrying with backoff until a scrub completes.
     pub(crate) async fn scrub_until_done(&self) -> Result<(), RequestError> {
-        let (since, mut backoff) = (Instant::now(), MIN_BACKOFF);
+        let (since, mut backoff) = (Instant::now(), Backoff::new(MIN_BACKOFF, MAX_BACKOFF));
         while !self.scrub(since).await? {
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
         Ok(())
     }
