@@ -15,7 +15,8 @@ pub trait NodeAdmin: Send + Sync {
     fn hand_over(&self, successor: Option<String>) -> Result<Value, AdminError>;
 
     /// Runs a request of the `upgrade` command, with the JSON `body`, for the local user `uid`. It names a program to
-    /// execute, so it is not an [`AdminRequest`](streamcast_streams::AdminRequest): only this node's admin socket accepts it.
+    /// execute, so it is not an [`AdminRequest`](streamcast_streams::AdminRequest): only this node's admin socket
+    /// accepts it.
     ///
     /// # Errors
     /// The operation's error.

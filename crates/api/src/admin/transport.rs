@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::check_durable_name;
 use streamcast_streams::{
-    AdminCall, AdminError, AdminErrorKind, AdminRequest, GrantScope, InvalidAdminRequest, RequestError, StreamService,
-    required_action, try_spawn_blocking,
+    AdminCall, AdminError, AdminErrorKind, AdminRequest, GrantScope, InvalidAdminRequest, RejectedOperation,
+    RequestError, StreamService, required_action, try_spawn_blocking,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -46,13 +46,14 @@ type RunningOperation = Pin<Box<dyn Future<Output = Result<Value, AdminError>> +
 /// The admin API on one kind of listener. The Unix socket and the network have separate endpoints, so that remote
 /// callers cannot lock out the local operator.
 pub(crate) struct AdminEndpoint {
-    service: Arc<StreamService>,
+    /// Without it, only the operations on the node are available.
+    service: Option<Arc<StreamService>>,
     node: Arc<dyn NodeAdmin>,
     slots: Arc<Semaphore>,
 }
 
 impl AdminEndpoint {
-    pub(crate) fn new(service: Arc<StreamService>, node: Arc<dyn NodeAdmin>) -> Self {
+    pub(crate) fn new(service: Option<Arc<StreamService>>, node: Arc<dyn NodeAdmin>) -> Self {
         Self { service, node, slots: Arc::new(Semaphore::new(MAX_OPERATIONS)) }
     }
 
@@ -86,10 +87,10 @@ impl AdminEndpoint {
         if let Some(Err(denied)) = caller.as_ref().map(|caller| authorize(caller, action, &request)) {
             return denied;
         }
-        let quota_permit = match (&request, caller.as_ref()) {
-            (AdminRequest::Create(args), Some(caller)) if check_durable_name(&args.stream).is_ok() => {
+        let quota_permit = match (&request, caller.as_ref(), &self.service) {
+            (AdminRequest::Create(args), Some(caller), Some(service)) if check_durable_name(&args.stream).is_ok() => {
                 let schema_bytes = args.schema.as_ref().map_or(0, |schema| schema.to_string().len());
-                match self.service.reserve_stream(caller.stream_owner(), (&args.stream, schema_bytes)).await {
+                match service.reserve_stream(caller.stream_owner(), (&args.stream, schema_bytes)).await {
                     Ok(permit) => permit,
                     Err(error) => return reservation_refused(error),
                 }
@@ -98,7 +99,7 @@ impl AdminEndpoint {
         };
         let audit = (!Self::is_unaudited(head.uri.path())).then(|| (principal.to_owned(), operation.to_owned()));
         let (progress, updates) = watch::channel(Value::Null);
-        let service = Arc::clone(&self.service);
+        let service = self.service.clone();
         let node = Arc::clone(&self.node);
         let task = try_spawn_blocking(move || {
             let _held = (slot, quota_permit);
@@ -106,12 +107,14 @@ impl AdminEndpoint {
             let is_visible =
                 |name: &str| caller.as_ref().is_none_or(|it| it.allows(action, AuthResource::Stream(name)));
             let progress = |value| drop(progress.send_replace(value));
-            let result = match request {
-                AdminRequest::Status {} => service.check_running().map(|()| node.status()).map_err(AdminError::from),
-                AdminRequest::Handover { to } => {
-                    service.check_running().map_err(AdminError::from).and_then(|()| node.hand_over(to))
+            let is_running = || service.as_ref().map_or(Ok(()), |it| it.check_running()).map_err(AdminError::from);
+            let result = match (request, &service) {
+                (AdminRequest::Status {}, _) => is_running().map(|()| node.status()),
+                (AdminRequest::Handover { to }, _) => is_running().and_then(|()| node.hand_over(to)),
+                (request, Some(service)) => {
+                    service.execute(request, AdminCall { is_visible: &is_visible, progress: &progress })
                 }
-                request => service.execute(request, AdminCall { is_visible: &is_visible, progress: &progress }),
+                (_, None) => Err(AdminError::new(AdminErrorKind::Unavailable, &RejectedOperation::BrokerUnavailable)),
             };
             if let Some((principal, operation)) = audit {
                 let error = result.as_ref().err().map(|error| error.message.as_str());

@@ -91,16 +91,8 @@ impl HttpRequestDispatcher {
             let router = router(&settings).with_state(WeakHttpDispatcherRef(app.clone()));
             let history = Arc::default();
             Self {
-                admin: settings
-                    .batches
-                    .clone()
-                    .zip(settings.admin.clone())
-                    .map(|(service, node)| AdminEndpoint::new(service, node)),
-                socket_admin: settings
-                    .batches
-                    .clone()
-                    .zip(settings.admin.clone())
-                    .map(|(service, node)| AdminEndpoint::new(service, node)),
+                admin: settings.admin.clone().map(|node| AdminEndpoint::new(settings.batches.clone(), node)),
+                socket_admin: settings.admin.clone().map(|node| AdminEndpoint::new(settings.batches.clone(), node)),
                 query,
                 forwarder,
                 settings,

@@ -284,8 +284,7 @@ impl StreamService {
     ///
     /// # Errors
     /// `NotFound` if it does not exist, `Conflict` if it is not durable, `Gone` for the id of a deleted stream,
-    /// `Unavailable` if it is not being
-    /// served.
+    /// `Unavailable` if it is not being served.
     pub fn find(&self, name: &str) -> Result<Arc<DurableStream>, RequestError> {
         let catalog = self.manager.table();
         if let Some(uuid) = name::uuid_from_id(name) {

@@ -258,8 +258,7 @@ impl CelValidator {
     }
 
     /// Builds the `Unprocessable` error for a batch whose `invalid` entries violate the schema, adding those of the
-    /// remaining
-    /// `rows` that fail the validator.
+    /// remaining `rows` that fail the validator.
     #[must_use]
     pub(crate) fn combined_error(
         this: Option<&Self>,

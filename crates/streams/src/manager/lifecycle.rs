@@ -14,8 +14,7 @@ use super::stream_manager::StreamManager;
 use crate::error::ServiceError;
 
 /// Returns the up-to-date journal record of a stream about to be served. Completes the recovery that startup skips for
-/// a
-/// failed stream, such as a migration that the journal could not record on a full disk.
+/// a failed stream, such as a migration that the journal could not record on a full disk.
 pub(crate) fn current_record(
     streams: &StreamManager,
     record: JournalStreamMetadata,
@@ -58,8 +57,7 @@ fn catch_up(
 }
 
 /// Replays a stopped stream from its first offset to its end, as a subscriber would. Returns the number of rows, and
-/// the
-/// stored JSON of the row at `offset` if there is one.
+/// the stored JSON of the row at `offset` if there is one.
 pub(crate) fn scan_history(
     streams: &StreamManager,
     record: &JournalStreamMetadata,

@@ -111,8 +111,7 @@ impl StreamManager {
     }
 
     /// Releases what a lifecycle operation has left of a stream that is not served: its maintenance state, and the
-    /// local
-    /// copies of its finished logs' files. The caller holds the name lock.
+    /// local copies of its finished logs' files. The caller holds the name lock.
     pub(crate) fn unregister_unserved(&self, name: &str) {
         if self.find(name).is_none()
             && let Ok(Some(record)) = self.record(name)
@@ -202,8 +201,7 @@ impl StreamManager {
     }
 
     /// Starts serving a stream of the control API, and keeps its settings for [`Self::start_declared`]. The caller
-    /// holds
-    /// the name lock.
+    /// holds the name lock.
     pub(super) fn start_managed(&self, declared: StreamConfig) -> Result<Arc<ServedStream>, ServiceError> {
         let served = self.start_locked(&declared, None)?;
         let settings = StreamConfig { schema: None, sort_by: Vec::new(), ..declared };

@@ -1,8 +1,7 @@
 //! Detects hung directories, such as those on a lost NFS server, without blocking the caller.
 //!
 //! A system call on such a directory cannot be cancelled. A probe therefore runs on its own thread, which is left
-//! behind
-//! on timeout. The directory counts as unresponsive, without further probes, until that thread ends.
+//! behind on timeout. The directory counts as unresponsive, without further probes, until that thread ends.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};

@@ -1,8 +1,7 @@
 //! Replicas: the streams that a follower serves from its own journal.
 //!
 //! A replica has subscribers only, and no files or tables. It is optional, because the leader serves any stream that
-//! has
-//! none. When the follower is promoted, each stream takes the place of its replica and keeps the subscribers.
+//! has none. When the follower is promoted, each stream takes the place of its replica and keeps the subscribers.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -180,8 +179,7 @@ impl StreamManager {
     }
 
     /// Recovers all streams after the tables were taken over, loads the registry, and starts the streams that it does
-    /// not
-    /// declare. One that cannot be opened is marked as failed.
+    /// not declare. One that cannot be opened is marked as failed.
     ///
     /// # Errors
     /// Fails if the journal or the registry cannot be read.

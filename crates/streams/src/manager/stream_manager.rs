@@ -153,8 +153,7 @@ impl StreamManager {
     }
 
     /// The request and settings of each stream whose creation failed after the journal recorded it. A retry of the
-    /// request, the
-    /// supervisor or the next broker start completes the creation.
+    /// request, the supervisor or the next broker start completes the creation.
     pub(crate) fn unfinished(&self) -> MutexGuard<'_, HashMap<String, (CreateStreamArgs, StreamConfig)>> {
         self.unfinished.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -541,8 +540,7 @@ impl StreamManager {
     }
 
     /// Runs `work`, which cannot write, on the writer thread between two transactions and waits for the result. There
-    /// is
-    /// no timeout, because the work would still run and the caller must handle its outcome.
+    /// is no timeout, because the work would still run and the caller must handle its outcome.
     ///
     /// # Errors
     /// [`ServiceError::WriterStopped`] if the writer has stopped.

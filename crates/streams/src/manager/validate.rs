@@ -38,8 +38,7 @@ pub(crate) enum StartupMigrationPhase {
 }
 
 /// Validates the configured streams against the data root. Those in `failures` are not returned, and are checked only
-/// as
-/// far as that needs none of their files.
+/// as far as that needs none of their files.
 pub(crate) fn validate_streams<'c>(
     config: &'c BrokerConfig,
     failures: &StartupFailures,

@@ -22,8 +22,7 @@ impl StreamService {
     ///
     /// # Errors
     /// Fails if the schema is invalid, changes a column's type, lacks a column that the key or the validator uses, or
-    /// was
-    /// evidently derived from an outdated one.
+    /// was evidently derived from an outdated one.
     pub fn migrate(
         self: &Arc<Self>,
         args: &MigrateArgs,

@@ -28,8 +28,7 @@ pub(super) fn describe_rejections(before: &Schema, after: &Schema) -> Vec<String
 }
 
 /// Finds a column that `next` lacks because its author had not seen the last migration that added columns. `earlier`
-/// has
-/// the schemas before `current`, oldest first, and `dropped` the columns that are removed on purpose.
+/// has the schemas before `current`, oldest first, and `dropped` the columns that are removed on purpose.
 ///
 /// A schema that only undoes additions is no such case: two authors cannot both mean to change nothing.
 pub(super) fn find_lost_column<'s>(

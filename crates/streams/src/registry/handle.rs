@@ -60,8 +60,7 @@ pub(super) struct StreamRegistryInner {
     pub(super) boot_id: String,
     is_managed: bool,
     /// Access to the journal; unset if the registry is disabled or not loaded. Its lock is held while a change to a
-    /// stream
-    /// is validated and stored, which serializes changes.
+    /// stream is validated and stored, which serializes changes.
     pub(super) store: OnceLock<Mutex<StreamRegistryStore>>,
     /// In-memory copy of the stream registry. Hold its lock only briefly, and take the `store` lock first if both are
     /// needed.

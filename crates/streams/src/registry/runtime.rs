@@ -71,8 +71,7 @@ pub(crate) trait StreamLifecycleController: Send + Sync {
     fn hold(&self, names: &[String]);
 
     /// Undoes [`StreamLifecycleController::hold`] for a stream that is not served, so that connections to it are closed
-    /// with code
-    /// 4404 (unknown stream).
+    /// with code 4404 (unknown stream).
     fn release(&self, name: &str);
 
     /// Calls [`StreamLifecycleController::release`] after a state change, unless the stream is now served.

@@ -252,15 +252,15 @@ mod tests {
     fn totals_become_rates_over_the_time_that_passed() {
         let process = ProcessState::new(1);
         let stream = Arc::new(SharedStreamState::new("r", true, Some(1)));
-        stream.rows_total.store(1_000, Relaxed);
+        stream.metrics.rows_total.store(1_000, Relaxed);
         process.add_stream(stream.clone());
         let (mut previous, began) = (PreviousTelemetrySample::default(), Instant::now());
         let first = take(&process, &mut previous, began, 1.0);
         assert_eq!(first["streams"][0]["rows_per_s"], 0.0, "the first sample has no rate");
         assert_eq!(first["elapsed_s"], Value::Null);
 
-        stream.rows_total.store(1_500, Relaxed);
-        stream.peak_lag_frames.store(7, Relaxed);
+        stream.metrics.rows_total.store(1_500, Relaxed);
+        stream.metrics.peak_lag_frames.store(7, Relaxed);
         process.metrics.shards[0].delivered_frames_total.store(400, Relaxed);
         process.metrics.writer.commit_us.record(300);
         let second = take(&process, &mut previous, began + Duration::from_secs(2), 1.5);
@@ -291,7 +291,7 @@ mod tests {
         process.add_stream(busy.clone());
         let (mut previous, began) = (PreviousTelemetrySample::default(), Instant::now());
         take(&process, &mut previous, began, 0.0);
-        busy.rows_total.store(10, Relaxed);
+        busy.metrics.rows_total.store(10, Relaxed);
         let seen = take(&process, &mut previous, began + Duration::from_secs(1), 0.0);
         assert_eq!(seen["streams"].as_array().map(Vec::len), Some(MAX_LISTED_STREAMS));
         assert_eq!(seen["streams"][0]["name"], "busy");

@@ -14,15 +14,14 @@ use serde_json::{Value, json};
 use streamcast_auth::{Authenticator, FORWARDED_HEADER, GroupSecret};
 use streamcast_proto::WebSocketCloseReason;
 use streamcast_session::{ReloadableTlsConfig, TlsFiles};
+use streamcast_streams::AdminError;
 use tokio::sync::watch;
 
 use super::accept_forwarded;
 use super::client::{MAX_SIGNATURE_AGE, OriginalClient};
 use crate::http::auth::caller::PeerAddress;
 use crate::http::tests::{TestServer, UPGRADE, connect, get, header, read_response, send, status, test_server};
-use crate::{
-    AdminCall, AdminError, AdminRequest, AdminService, HttpSettings, RequestRouter, Route, RoutedRequest, Upstream,
-};
+use crate::{HttpSettings, NodeAdmin, RequestRouter, Route, RoutedRequest, Upstream};
 
 const SECRET: [u8; 32] = [7; 32];
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,8 +41,12 @@ impl RequestRouter for FixedRouter {
 /// Answers every admin operation with the node's name.
 struct NamedAdmin(&'static str);
 
-impl AdminService for NamedAdmin {
-    fn execute(&self, _: AdminRequest, _: AdminCall<'_>) -> Result<Value, AdminError> {
+impl NodeAdmin for NamedAdmin {
+    fn status(&self) -> Value {
+        json!(self.0)
+    }
+
+    fn hand_over(&self, _: Option<String>) -> Result<Value, AdminError> {
         Ok(json!(self.0))
     }
 
@@ -269,21 +272,21 @@ fn client_has_the_same_rights_as_on_the_first_node() {
     let (leader, follower) = (Node::start("leader", |_| {}), Node::start("follower", |_| {}));
     let _leading = follower.follow(&[leader.url()]);
     let call = |node: &Node, operation, headers| send(&node.server, &admin_request(operation, headers));
-    assert_eq!(call(&follower, "streams", "Host: localhost\r\n").1, r#""leader""#);
+    assert_eq!(call(&follower, "handover", "Host: localhost\r\n").1, r#""leader""#);
     assert_eq!(call(&follower, "status", "Host: localhost\r\n").1, r#""follower""#);
     for headers in [
         "Host: x\r\n",
         "Host: localhost\r\nX-Forwarded-For: 127.0.0.1\r\n",
         "Host: localhost\r\nVia: 1.1 proxy\r\nConnection: via\r\n",
     ] {
-        assert_eq!(status(&call(&follower, "streams", headers)), 403, "{headers}");
+        assert_eq!(status(&call(&follower, "handover", headers)), 403, "{headers}");
     }
     let outsider = Node::start("outsider", |settings| {
         settings.authenticator = Authenticator::public();
         settings.authenticator.set_group_secret(&[8; 32]);
     });
     let _leading = outsider.follow(&[leader.url()]);
-    assert_eq!(status(&call(&outsider, "streams", "Host: localhost\r\n")), 403);
+    assert_eq!(status(&call(&outsider, "handover", "Host: localhost\r\n")), 403);
 }
 
 #[test]
@@ -291,7 +294,7 @@ fn admin_socket_and_control_listener_keep_their_rights() {
     let leader = Node::start("leader", |settings| settings.has_control_listener = true);
     let follower = Node::start("follower", |settings| settings.has_control_listener = true);
     let _leading = follower.follow(&[leader.url()]);
-    let request = admin_request("streams", "Host: localhost\r\n");
+    let request = admin_request("handover", "Host: localhost\r\n");
     assert_eq!(status(&send(&follower.server, &request)), 404);
 
     let (listener, _) = listen();
@@ -303,7 +306,7 @@ fn admin_socket_and_control_listener_keep_their_rights() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("socket");
     follower.server.handle.listen_for_admin(UnixListener::bind(&path).unwrap()).unwrap();
-    for (operation, node) in [("streams", r#""leader""#), ("status", r#""follower""#)] {
+    for (operation, node) in [("handover", r#""leader""#), ("status", r#""follower""#)] {
         let (mut socket, mut response) = (UnixStream::connect(&path).unwrap(), String::new());
         socket.write_all(admin_request(operation, "Host: x\r\nConnection: close\r\n").as_bytes()).unwrap();
         socket.read_to_string(&mut response).unwrap();
@@ -315,7 +318,7 @@ fn admin_socket_and_control_listener_keep_their_rights() {
         upstream.control_url = Some(control_url);
     }
     control.write_all(request.as_bytes()).unwrap();
-    assert!(read_until(&mut accept(&listener), "\r\n").starts_with("POST /v1/admin/streams "));
+    assert!(read_until(&mut accept(&listener), "\r\n").starts_with("POST /v1/admin/handover "));
 }
 
 #[test]
@@ -404,7 +407,7 @@ fn nodes_connect_with_mutual_tls() {
     let untrusting = Node::start("untrusting", |_| {});
     let https = [format!("https://{}", leader.server.address)];
     let _leading = (follower.follow(&https), untrusting.follow(&https));
-    let request = admin_request("streams", "Host: localhost\r\n");
+    let request = admin_request("handover", "Host: localhost\r\n");
     assert_eq!(status(&send(&untrusting.server, &request)), 503);
 
     let config = Arc::new(certificates.load_client_config().unwrap());

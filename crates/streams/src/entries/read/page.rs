@@ -30,8 +30,7 @@ use crate::entries::waiters::NewRowsSubscription;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Bytes that a JSON response adds to each row of a [`RowPage`] (ids, cursor, offset and member names).
-/// `PAGE_OVERHEAD_BYTES` is added
-/// once per page.
+/// `PAGE_OVERHEAD_BYTES` is added once per page.
 pub const ROW_OVERHEAD_BYTES: usize = 162;
 const PAGE_OVERHEAD_BYTES: usize = 144;
 
@@ -416,8 +415,7 @@ impl StreamService {
     }
 
     /// Long poll: like [`StreamService::read_until`], but if there are no rows, calls `on_wait` and waits for some
-    /// until
-    /// `deadline`.
+    /// until `deadline`.
     ///
     /// # Errors
     /// As [`StreamService::read_until`].
@@ -451,8 +449,7 @@ impl StreamService {
     ///
     /// # Errors
     /// As [`StreamService::read_until`], `Gone` if the stream is deleted, `Unavailable` if it is stopped or the broker
-    /// is shutting
-    /// down.
+    /// is shutting down.
     pub(crate) async fn read_next(
         &self,
         stream: &DurableStream,

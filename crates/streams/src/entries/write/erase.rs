@@ -140,9 +140,8 @@ impl StreamService {
     ///
     /// # Errors
     /// `Conflict` if the idempotency key was used with another body or the stream has a history guard, `TooLarge` for
-    /// too many
-    /// entries, `Busy` if there is no memory for a large filter. Also any error of `reauthorize`, which is called just
-    /// before the erasure starts.
+    /// too many entries, `Busy` if there is no memory for a large filter. Also any error of `reauthorize`, which is
+    /// called just before the erasure starts.
     pub async fn erase(
         self: &Arc<Self>,
         stream: &Arc<DurableStream>,

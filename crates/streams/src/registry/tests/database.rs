@@ -64,9 +64,12 @@ fn mutation_whose_commit_fails_is_retryable_and_not_stored() {
 fn external_change_and_control_operation_exclude_each_other() {
     let fixture = RegistryFixture::new();
     fixture.create("a", "").expect("created");
-    assert!(matches!(fixture.registry.begin_external_change("a"), Err(StreamRegistryError::OperationPending { .. })));
+    assert!(matches!(
+        fixture.registry.begin_external_change("a", &fixture.fake),
+        Err(StreamRegistryError::OperationPending { .. })
+    ));
     run_queued(&fixture.registry, &fixture.fake);
-    let change = fixture.registry.begin_external_change("a").expect("nothing is pending");
+    let change = fixture.registry.begin_external_change("a", &fixture.fake).expect("nothing is pending");
     journal(fixture.root.path()).apply(Command::RemoveDeclaration { name: "a".to_owned() }).expect("removed");
     assert_eq!(fixture.create("a", ""), Err(ControlApiError::TransitionPending));
     drop(change);

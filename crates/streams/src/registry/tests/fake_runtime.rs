@@ -1,6 +1,5 @@
 //! An in-memory [`StreamLifecycleController`] whose streams outlive the registry. Its calls can be made to fail, or to
-//! simulate a
-//! crash before or after their effect.
+//! simulate a crash before or after their effect.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};

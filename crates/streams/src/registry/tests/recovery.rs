@@ -8,7 +8,8 @@ use super::super::record::StreamChangeStatus;
 use super::fake_runtime::{run_queued, settings};
 use super::validation::RegistryFixture;
 use crate::registry::runtime::StreamLifecycleController;
-use crate::{StorageProfile, StreamRegistry, worker};
+use crate::registry::worker;
+use crate::{StorageProfile, StreamRegistry};
 
 const NEW_SCHEMA: &str = r#"{"type":"object","properties":{"id":{"type":"number"}},"required":["id"]}"#;
 

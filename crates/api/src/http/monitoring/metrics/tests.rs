@@ -58,7 +58,7 @@ fn unusual_stream_names_stay_one_well_formed_line_each() {
     let process = ProcessState::new(1);
     for name in ["", "a b/c", "quote\"s", "back\\slash", "two\nlines", "cr\rlf", "é😀", "twice", "twice"] {
         let stream = SharedStreamState::new(name, false, None);
-        stream.rows_total.store(1, Relaxed);
+        stream.metrics.rows_total.store(1, Relaxed);
         process.add_stream(Arc::new(stream));
     }
     let text = rendered(&process);
