@@ -103,6 +103,12 @@ class StreamChanges(AdminTestCase):
         self.assertEqual((on_terminal(*migrate, typed=b"n\n")[0], await self.insert({"id": 0})), (2, 200))
         self.assertEqual((on_terminal(*migrate, typed=b"y\n")[0], await self.insert({"id": 0})), (0, 422))
 
+    async def test_migration_without_a_broker_warns_and_goes_ahead(self):
+        await self.broker.stop()
+        process = await self.begin("migrate", "s", "--schema", self.file(schema("a", minimum=1)), *self.location(self.broker))
+        self.assertIn(b"s now rejects", (await process.communicate())[1])
+        self.assertEqual(process.returncode, 0)
+
     async def test_first_schema_asks_and_a_new_optional_column_does_not(self):
         await self.admin(self.broker, "create", "any")
         for name in "any", "s":

@@ -44,8 +44,9 @@ pub(crate) fn run(
 ) -> CliResult {
     let sort_by = sort_by.map(|columns| columns.into_iter().filter(|column| !column.is_empty()).collect());
     let args = MigrateArgs { stream: name.clone(), schema: read_schema(&schema)?, sort_by, drop, dry_run: false };
+    let target = admin.target()?;
     if confirm.asks() {
-        let plan: MigratedStream = admin.call(AdminRequest::Migrate(MigrateArgs { dry_run: true, ..args.clone() }))?;
+        let plan: MigratedStream = target.call(AdminRequest::Migrate(MigrateArgs { dry_run: true, ..args.clone() }))?;
         if !plan.rejects.is_empty() && (plan.publishers > 0 || io::stdin().is_terminal()) {
             let connected = pluralize(plan.publishers, "connected publisher");
             confirm.confirm(&format!(
@@ -54,7 +55,7 @@ pub(crate) fn run(
             ))?;
         }
     }
-    let migrated: MigratedStream = admin.call(AdminRequest::Migrate(args))?;
+    let migrated: MigratedStream = target.call(AdminRequest::Migrate(args))?;
     let rejections = migrated.rejects.iter().map(|rows| format!("{name} now rejects {rows}"));
     print_warnings(&Vec::from_iter(rejections.chain(migrated.log.warnings.iter().cloned())));
     admin.print(&migrated, |migrated| describe(&migrated.log))
