@@ -48,6 +48,14 @@ class WithoutSignal(RevocationCase):
         self.assertIn("ok", json.loads(await with_timeout(other.recv())))
         self.assertNotIn(b"price", await with_timeout(events.readuntil(b"authentication_required")))
 
+    async def test_deleting_the_key_file_revokes_its_keys(self):
+        publisher, saved = await self.connect("?publish", bearer(self.key)), self.keys.read_text()
+        self.keys.unlink()
+        self.assertEqual(await self.closed(publisher), 4401)
+        self.keys.write_text(saved)
+        await self.logged(LOADED)
+        await self.connect("?publish", bearer(self.key))
+
     async def test_policy_behind_a_replaced_link_is_loaded(self):
         """Kubernetes updates a mounted secret in this way."""
         ann = await self.connect("", basic())

@@ -72,6 +72,11 @@ impl ParsedAuthFiles {
         }
         Ok(())
     }
+
+    /// Revokes all API keys.
+    pub(crate) fn clear_keys(&mut self) {
+        self.keys = ApiKeyFile::default();
+    }
 }
 
 /// A policy compiled for authentication, with its credential cache and issuer keys.

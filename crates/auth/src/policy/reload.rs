@@ -31,7 +31,7 @@ struct SeenFile {
 
 impl SeenAuthFiles {
     /// Reads the files into `parsed`, and returns the first error. A file that fails to load keeps its previous contents,
-    /// so it does not block changes to the other.
+    /// so it does not block changes to the other. Only a deleted key file takes its keys with it.
     pub(crate) fn read_into(
         &mut self,
         parsed: &mut Cow<'_, ParsedAuthFiles>,
@@ -57,6 +57,9 @@ impl SeenAuthFiles {
                 if !is_complete || seen.attempted == Some(hash) {
                     continue;
                 }
+            }
+            if file == AuthFile::Keys && text.is_err() && path.try_exists().is_ok_and(|exists| !exists) {
+                parsed.to_mut().clear_keys();
             }
             let loaded = text.and_then(|text| parsed.to_mut().replace(file, path, &text));
             seen.attempted = Some(hash);
