@@ -33,8 +33,11 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between attempts to read stream metadata that was not available.
 const METADATA_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Interval at which all stream metadata is read again, for retirements and retention.
-const METADATA_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// Bounds of the interval at which all stream metadata is read again, for retirements and retention. Between them, the
+/// interval grows with the number of streams, which keeps the rate of requests to the bucket constant.
+const MIN_METADATA_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_METADATA_INTERVAL: Duration = Duration::from_secs(60);
+const METADATA_INTERVAL_PER_STREAM: Duration = Duration::from_millis(100);
 
 /// Interval at which published rows are evicted.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
@@ -184,7 +187,10 @@ impl ReplicaMaintainer {
                 let refreshed = self.streams.refresh_replicas(&self.membership, is_full, || self.is_cancelled());
                 let is_complete = refreshed.as_ref().is_ok_and(|refreshed| !refreshed.is_incomplete);
                 retry_at = (!is_complete).then(|| Instant::now() + METADATA_RETRY_INTERVAL);
-                refresh_at = if is_full { now + METADATA_REFRESH_INTERVAL } else { refresh_at };
+                if is_full {
+                    let interval = METADATA_INTERVAL_PER_STREAM * evictions.len() as u32;
+                    refresh_at = now + interval.clamp(MIN_METADATA_INTERVAL, MAX_METADATA_INTERVAL);
+                }
                 let start_offsets =
                     refreshed.map(|it| it.start_offsets).map_err(|it| error = Some(BrokerError::from(it)));
                 for (stream, start_offset) in start_offsets.unwrap_or_default() {
