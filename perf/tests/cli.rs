@@ -132,17 +132,17 @@ fn run_writes_a_result_file_and_report_renders_it() {
 #[test]
 fn report_renders_html_and_svg_plots() {
     let directory = tempfile::tempdir().unwrap();
-    let (here, results) = (directory.path(), concat!(env!("CARGO_MANIFEST_DIR"), "/results/0.1.0"));
+    let (here, results) = (directory.path(), concat!(env!("CARGO_MANIFEST_DIR"), "/results"));
     let output =
         perf(here, &["report", results, "--html", "page.html", "--markdown", "tables.md", "--pictures", "plots"]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let (curve, bar) = ("<polyline points=", "<rect x=");
     for (file, wanted) in [
         ("page.html", &[curve, bar][..]),
-        ("tables.md", &["](plots/a.svg)"]),
-        ("plots/a.svg", &[curve, ">redis<", ">99.9 %<"]),
-        ("plots/c.svg", &[curve, ">deliveries/s<"]),
-        ("plots/d.svg", &[curve, bar]),
+        ("tables.md", &["](plots/single-durable.svg)"]),
+        ("plots/single-durable.svg", &[curve, ">redis<", ">99.9 %<"]),
+        ("plots/fanout-durable.svg", &[curve, ">deliveries/s<"]),
+        ("plots/publish.svg", &[curve, bar]),
         ("plots/overview.svg", &[bar]),
     ] {
         let text = std::fs::read_to_string(here.join(file)).unwrap();

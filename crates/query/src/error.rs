@@ -38,7 +38,10 @@ pub enum QueryError {
     Busy(String),
     /// Rows or metadata are missing, corrupt or unreachable.
     #[error("cannot read {what}: {reason}")]
-    #[diagnostic(code(query_read_failed), help("retry the query; if it fails again, check the file or bucket that it names"))]
+    #[diagnostic(
+        code(query_read_failed),
+        help("retry the query; if it fails again, check the file or bucket that it names")
+    )]
     Read {
         /// The rows or the location, such as `stream "trades"`.
         what: String,

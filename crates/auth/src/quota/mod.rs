@@ -1,4 +1,4 @@
-//! Quotas per principal, and per address for anonymous clients (docs/reference/http-api.md, "Quotas").
+//! Quotas per principal, and per address for anonymous clients (docs/reference/limits.md).
 
 pub(crate) mod account;
 pub(crate) mod limits;

@@ -1,4 +1,4 @@
-//! Limits of the batch API (`docs/reference/http-api.md`, "Batch limits").
+//! Limits of the batch API (`docs/reference/limits.md`).
 
 use std::time::Duration;
 
