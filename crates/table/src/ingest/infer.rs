@@ -466,7 +466,9 @@ mod tests {
         std::fs::write(&file, text).expect("written");
         let input = InputFile::open(file.path())?;
         let schema = Schema::compile(&infer_schema(&input, &options)?, true).expect("a valid schema");
-        BulkLoadFileReader::open(&input, &options, &TableLayout::new(&schema)?)?.map(|chunk| Ok(chunk?.rows)).sum()
+        BulkLoadFileReader::open(&input, &options, &TableLayout::new(&schema).expect("a layout"))?
+            .map(|chunk| Ok(chunk?.rows))
+            .sum()
     }
 
     fn cells(pattern: &str) -> impl Strategy<Value = Vec<String>> + use<> {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use streamcast_columnar::TableLayout;
+use streamcast_columnar::{ColumnarError, TableLayout};
 use streamcast_proto::strategies;
 
 use super::support::{assert_same, canonical, path, read, read_file, schema, seal, test_rows};
@@ -122,7 +122,7 @@ fn corrupt_rows_are_reported_by_offset() {
             JsonToParquetWriter::create(&layout, directory.path(), &ParquetWriteOptions::new(&[])).expect("created");
         sealer.push(5, 0, b"{\"a\":1}").expect("accepted");
         match sealer.push(6, 0, line) {
-            Err(ColumnarError::CorruptRow { offset: 6, .. }) => {}
+            Err(ParquetCodecError::Columnar(ColumnarError::CorruptRow { offset: 6, .. })) => {}
             other => panic!("{line:?}: {other:?}"),
         }
     }
