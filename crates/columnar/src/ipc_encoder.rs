@@ -178,7 +178,7 @@ impl ArrowRowEncoder {
     /// Moves the pending JSON rows to `batches`.
     fn finish_rows(&mut self) -> Result<(), ColumnarError> {
         self.failure.take().map_or(Ok(()), Err)?;
-        if self.rows.len() > 0 {
+        if !self.rows.is_empty() {
             self.batch_bytes = self.bytes();
             self.batches.push(self.rows.finish()?);
         }

@@ -35,6 +35,7 @@ pub enum RoutedRequest<'a> {
 
 /// The node that serves a request.
 #[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "a route lives only while its request is dispatched")]
 pub enum Route {
     /// This node.
     Local,

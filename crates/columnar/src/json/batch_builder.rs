@@ -85,6 +85,11 @@ impl RecordBatchBuilder {
         self.offsets.len()
     }
 
+    /// Returns whether no row is buffered.
+    pub fn is_empty(&self) -> bool {
+        self.offsets.is_empty()
+    }
+
     /// Returns the estimated Arrow size of the buffered rows in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes

@@ -44,7 +44,7 @@ pub(super) fn check_may_replace(
     let Some(MetadataVersion { metadata: existing, .. }) = existing else { return Ok(()) };
     check_owner(existing, ours)?;
     if existing.stream_id != ours.stream_id || ours.live_log_ended_in(existing) {
-        return Err(MetadataError::log_ended(&ours));
+        return Err(MetadataError::log_ended(ours));
     }
     Ok(())
 }

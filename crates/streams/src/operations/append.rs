@@ -24,7 +24,7 @@ impl StreamService {
         let _running = self.manager.begin_operation().ok_or(RejectedOperation::BrokerUnavailable)?;
         let Some(served) = self.manager.find(name) else {
             self.manager.record(name)?.ok_or_else(|| not_found(name))?;
-            return Err(ServiceError::NotServed { name: name.to_owned() }.into());
+            return Err(ServiceError::NotServed { name: name.to_owned() });
         };
         if served.stream_id.as_deref() != Some(stream_id) {
             return Err(RejectedOperation::Replaced(name.to_owned()).into());

@@ -63,7 +63,7 @@ impl StreamService {
             Some(id) => self.manager.close_websocket(id)?,
             None => self.followers.close(&id),
         };
-        let closed = closed.ok_or_else(|| RejectedOperation::ConnectionNotFound(id))?;
+        let closed = closed.ok_or(RejectedOperation::ConnectionNotFound(id))?;
         tracing::info!(
             target: "audit",
             id = closed.id,

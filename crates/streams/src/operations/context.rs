@@ -97,7 +97,7 @@ impl<'a, J: JournalAccess> StreamOperations<'a, J> {
             // A failed change may have taken effect too. Only a successful one supersedes a control API operation.
             let is_due = declared.is_some_and(|declared| outcome.is_ok() || declared.pending.is_none());
             let updated = if is_due { this.update_declaration(name) } else { Ok(()) };
-            outcome.and_then(|value| Ok(updated.map(|()| value)?))
+            outcome.and_then(|value| updated.map(|()| value))
         })
     }
 

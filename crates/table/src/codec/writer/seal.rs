@@ -80,7 +80,7 @@ impl JsonToParquetWriter {
     /// # Errors
     /// [`ParquetCodecError::NoRows`] if no row was appended; otherwise as for [`JsonToParquetWriter::push`].
     pub fn finish(mut self) -> Result<StagedParquetFile, ParquetCodecError> {
-        if self.rows.len() > 0 {
+        if !self.rows.is_empty() {
             self.flush_batch()?;
         }
         self.writer.finish()
