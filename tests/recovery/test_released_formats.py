@@ -47,7 +47,8 @@ class ReleasedFormats(AdminTestCase):
         await broker.restart()
         *old, new = await self.replay(broker, "trades")
         self.assertEqual((old, new[0] > old[-1][0], new[2]["id"]), (expected["trades"], True, 61))
-        self.assertEqual((await self.admin(broker, "query", "SELECT id FROM trades ORDER BY id", "--format", "csv")).split()[1:], [*map(str, ids), "61"])
+        queried = await self.admin(broker, "query", "SELECT id FROM trades ORDER BY id", "--format", "csv")
+        self.assertEqual(queried.split()[1:], [*map(str, ids), "61"])
         await self.admin(broker, "backup", broker.home / "new-backup")
         await self.command("backup", "--verify", broker.home / "new-backup")
 

@@ -40,8 +40,8 @@ class Release:
 
     @contextmanager
     def serving(self) -> Iterator[None]:
-        log = self.home / "log"
-        with log.open("w") as output, subprocess.Popen([self.program, "--listen", "127.0.0.1:0"], cwd=self.home, stdout=output, stderr=output) as broker:
+        log, command = self.home / "log", [self.program, "--listen", "127.0.0.1:0"]
+        with log.open("w") as output, subprocess.Popen(command, cwd=self.home, stdout=output, stderr=output) as broker:
             try:
                 while not (found := re.search(r"127\.0\.0\.1:[1-9]\d*", log.read_text())):
                     assert broker.poll() is None, log.read_text()
