@@ -459,7 +459,11 @@ impl WriterThread {
         let committed = if self.checkpointer.has_sync_failed() {
             Err(CommitFailure::NotStored(SYNC_FAILED_MESSAGE.to_owned()))
         } else {
-            self.store.commit(&plan, &self.streams, now_us())
+            let began_us = now_us();
+            self.process.load.commit_began_us.store(began_us, Relaxed);
+            let committed = self.store.commit(&plan, &self.streams, began_us);
+            self.process.load.commit_began_us.store(0, Relaxed);
+            committed
         };
         let elapsed = started.elapsed();
         self.release_queue_credit(credits);

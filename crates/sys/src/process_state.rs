@@ -1,8 +1,10 @@
 //! The state that all threads of a broker share.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 use std::sync::{Arc, PoisonError, RwLock};
 
+use crate::clock::now_us;
 use crate::disk::DiskState;
 use crate::memory_budget::SharedMemoryBudget;
 use crate::node_status::NodeStatus;
@@ -39,6 +41,8 @@ pub struct ProcessState {
 /// The load of the journal, by which publishers, replays and administrative operations are throttled.
 #[derive(Default)]
 pub struct JournalLoad {
+    /// Time at which the running commit began, in microseconds; 0 between commits.
+    pub commit_began_us: AtomicI64,
     /// Transactions committed.
     pub commits_total: AtomicU64,
     /// Bytes of rows currently queued for commit, across all streams.
@@ -48,6 +52,16 @@ pub struct JournalLoad {
     pub seal_backlog_bytes: AtomicI64,
     /// Requests waiting for a replay reader. The readers also use this to bound their queue.
     pub replay_waiting_requests: Arc<AtomicUsize>,
+}
+
+impl JournalLoad {
+    /// Whether the running commit has taken so long that the disk or the replication log must be hanging.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        const STALL_US: i64 = 5_000_000;
+        let began_us = self.commit_began_us.load(Relaxed);
+        began_us != 0 && now_us() - began_us > STALL_US
+    }
 }
 
 impl ProcessState {

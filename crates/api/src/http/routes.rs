@@ -457,6 +457,9 @@ impl HttpRequestDispatcher {
             BrokerReadiness::Ready if self.settings.node.get().is_log_unavailable => {
                 return json(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"log_unavailable"}"#.to_owned());
             }
+            BrokerReadiness::Ready if self.process.load.is_stalled() => {
+                return json(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"commit_stalled"}"#.to_owned());
+            }
             BrokerReadiness::Ready if self.process.upstreams.is_cut_off() => {
                 return json(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"upstream_unavailable"}"#.to_owned());
             }
