@@ -529,7 +529,7 @@ fn data_root_paths_that_break_iceberg_readers_are_rejected() {
         check(
             &[("s.json", SCHEMA)],
             &["create", "t", "--schema", "s.json", "--root", root],
-            4,
+            2,
             "",
             "[invalid_published_location]",
         );

@@ -10,20 +10,27 @@ use crate::rust_sources::{REPOSITORY, read_sources};
 const LAYERS: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("sys", &[]),
+    ("columnar", &["proto"]),
     ("store", &["proto", "sys"]),
     ("client", &["proto", "store", "table", "query"]),
     ("auth", &["proto", "sys"]),
     ("shards", &["proto", "sys"]),
     ("config", &["proto", "sys", "auth", "shards"]),
     ("journal", &["proto", "sys"]),
-    ("table", &["proto", "sys", "store"]),
-    ("lake", &["proto", "sys", "journal", "store", "table"]),
-    ("query", &["proto", "sys", "store", "table"]),
+    ("table", &["proto", "sys", "columnar", "store"]),
+    ("lake", &["proto", "sys", "columnar", "journal", "store", "table"]),
+    ("query", &["proto", "sys", "columnar", "store", "table"]),
     ("replication", &["proto", "sys", "store"]),
     ("seek", &["proto", "sys", "journal"]),
-    ("session", &["proto", "sys", "auth", "shards", "journal", "table", "seek"]),
-    ("streams", &["proto", "sys", "auth", "config", "shards", "journal", "store", "table", "lake", "seek", "session"]),
-    ("api", &["proto", "sys", "auth", "shards", "journal", "table", "session", "streams"]),
+    ("session", &["proto", "sys", "columnar", "auth", "shards", "journal", "seek"]),
+    (
+        "streams",
+        &[
+            "proto", "sys", "columnar", "auth", "config", "shards", "journal", "store", "table", "lake", "seek",
+            "session",
+        ],
+    ),
+    ("api", &["proto", "sys", "columnar", "auth", "shards", "journal", "table", "session", "streams"]),
     ("perf", &[]),
 ];
 

@@ -9,7 +9,7 @@
 //! - [`TableMaintenanceService`] seals, publishes, compacts, purges and collects garbage for the registered streams, and serves
 //!   replays of rows that have left the journal.
 //! - [`ParquetFileCatalog`] (`lake.db`) records each log's Parquet files and its sealed and published offsets.
-//! - [`StreamMetadata`] lists a stream's logs for readers. [`ensure_metadata`] creates it; [`MetadataStore`] reads it.
+//! - `StreamMetadata` lists a stream's logs for readers. [`ensure_metadata`] creates it; [`MetadataStore`] reads it.
 //! - [`write_backup`], [`verify_backup`] and [`BackupRestore`] handle self-contained backups.
 //! - [`StreamReadSnapshot`] is a consistent view of all rows of a stream, for SQL queries.
 //! - [`DataRoot`] offers the lifecycle operations, such as migrate, retire and restore. [`OfflineDataRoot`] opens a data

@@ -152,7 +152,7 @@ fn contains_new_table(metadata: &StreamMetadata, published: &str) -> bool {
     metadata.tables().any(|(prefix, log)| is_in(Path::new(prefix).join(log)))
 }
 
-/// At startup, makes the names of all deleted streams reusable (see [`vacate_name`]). A failure is fatal only for names
+/// At startup, makes the names of all deleted streams reusable (see `vacate_name`). A failure is fatal only for names
 /// that `config` declares; others are logged.
 pub fn vacate_all_names(
     config: &BrokerConfig,
@@ -191,7 +191,7 @@ pub(crate) fn orphaned_streams(journal: &Journal, deletions: &[DeletedStream]) -
     names.filter(|name| journal.record(name).is_none()).filter_map(orphan).collect()
 }
 
-/// Warns of each of the [`orphaned_streams`].
+/// Warns of each of the `orphaned_streams`.
 pub fn warn_of_orphaned_streams(journal: &Journal, deletions: &[DeletedStream]) {
     for (stream, path) in orphaned_streams(journal, deletions) {
         let error = MetadataError::NotInJournal { stream, path };

@@ -101,7 +101,7 @@ impl StreamManager {
     }
 
     /// The lifecycle operations for the stream `name`. After using them on a stream that is not served, call
-    /// [`Self::unregister_unserved`].
+    /// `Self::unregister_unserved`.
     pub fn data_root(&self, name: &str) -> DataRoot<JournalHandle> {
         let root = DataRoot::of_broker(Arc::clone(self.lake()), self.journal());
         // If the journal cannot be read, the operation itself fails.

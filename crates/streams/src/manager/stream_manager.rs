@@ -199,7 +199,7 @@ impl StreamManager {
         self.table.change(|table| table.with_reserved(names));
     }
 
-    /// Ends the reservation of a stream name made by [`Self::hold`]. Unless the stream is served, clients get "unknown
+    /// Ends the reservation of a stream name made by `Self::hold`. Unless the stream is served, clients get "unknown
     /// stream" again.
     pub fn release(&self, name: &str) {
         self.failed.clear(name);

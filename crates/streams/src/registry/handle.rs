@@ -99,7 +99,7 @@ impl StreamRegistry {
         Self::new(settings, true)
     }
 
-    /// Opens or creates the registry in `journal`. Requests are rejected until [`StreamRegistry::recover`] has run.
+    /// Opens or creates the registry in `journal`. Requests are rejected until `StreamRegistry::recover` has run.
     ///
     /// # Errors
     /// As [`check_registry`](crate::check_registry), and if the journal cannot be written.

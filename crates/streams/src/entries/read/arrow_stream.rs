@@ -69,7 +69,7 @@ impl ArrowResponseEncoder {
         self.ipc.rows().format().clone()
     }
 
-    /// Encodes `batch` and the not yet encoded rows in `chunks` as Arrow IPC data, stopping at [`MAX_PAGE_BYTES`] of
+    /// Encodes `batch` and the not yet encoded rows in `chunks` as Arrow IPC data, stopping at `MAX_PAGE_BYTES` of
     /// output. Returns the output, and true if rows remain and the same `chunks` must be passed again.
     ///
     /// # Errors
