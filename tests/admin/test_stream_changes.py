@@ -78,6 +78,19 @@ class StreamChanges(AdminTestCase):
         await self.admin(self.broker, "create", "any", "--validator", "entry.missing > 0")
         self.assertEqual([await self.insert({"missing": n}, "any") for n in (0, 1)], [422, 200])
 
+    async def test_validator_compares_decimals_as_numbers(self):
+        price = {"type": "string", "format": "decimal(10,2)"}
+        levels = {"type": "array", "items": {"type": "object", "properties": {"size": price}, "required": ["size"]}}
+        columns = {"bid": price, "ask": price, "levels": levels}
+        validator = "entry.bid > 0 && entry.bid < entry.ask && entry.levels.all(level, level.size < 20)"
+        quote = self.file({"properties": columns, "required": list(columns)})
+        await self.admin(self.broker, "create", "q", "--schema", quote, "--validator", validator)
+        for bid, ask, size, is_valid in ("9.99", "10", "3", True), ("10", "9", "3", False), ("1", "2", "100", False):
+            row = {"levels": [{"size": size}], "ask": ask, "bid": bid}
+            self.assertEqual(await self.insert(row, "q"), 200 if is_valid else 422, row)
+            self.assertEqual("ok" in (await self.broker.publish("q", json.dumps(row)))[0], is_valid, row)
+            await self.admin(self.broker, "ingest", "q", "-", "--format", "ndjson", given=json.dumps(row).encode(), code=0 if is_valid else 1)
+
     async def test_migration_keeps_the_columns_of_the_validator(self):
         await self.admin(self.broker, "alter", "s", "--validator", "entry.a > 0")
         self.assertIn("validator", await self.admin(self.broker, "migrate", "s", "--schema", self.file(schema()), "--yes", code=2))

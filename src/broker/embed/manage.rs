@@ -155,7 +155,7 @@ fn ingest(
     };
     for_each_chunk(&mut |chunk| {
         let Some(validator) = &details.validator else { return Ok(()) };
-        check_ndjson_rows(validator, &chunk).map_err(|error| {
+        check_ndjson_rows(validator, &chunk, layout.schema()).map_err(|error| {
             let reason = error.details.as_ref().and_then(|details| details["failures"][0]["reason"].as_str());
             StreamError::Rejected(reason.unwrap_or(&error.message).to_owned())
         })

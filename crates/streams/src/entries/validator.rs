@@ -226,8 +226,13 @@ impl CelValidator {
     ///
     /// # Errors
     /// `Unprocessable` listing the failed entries, `Busy` if memory is short, or `Unavailable` if `deadline` passes.
-    pub(crate) fn check(&self, rows: &RowBatch, deadline: Instant) -> Result<(), RequestError> {
-        match self.find_failures(rows, deadline)? {
+    pub(crate) fn check(
+        &self,
+        rows: &RowBatch,
+        schema: Option<&Schema>,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        match self.find_failures(rows, schema, deadline)? {
             (failures, _) if failures.is_empty() => Ok(()),
             (failures, more) => Err(RequestError::validation_failed(&failures, more)),
         }
@@ -237,6 +242,7 @@ impl CelValidator {
     pub(crate) fn check_frame<'r>(
         &self,
         rows: impl DoubleEndedIterator<Item = &'r [u8]> + ExactSizeIterator,
+        schema: Option<&Schema>,
         deadline: Instant,
     ) -> Option<FrameRefusal> {
         let context = Context::with_env(Arc::clone(&ENVIRONMENT));
@@ -245,7 +251,7 @@ impl CelValidator {
             Err(error) => return Some(FrameRefusal::Unavailable(error.message)),
         };
         let check = |(index, row)| {
-            let checked = match self.check_row(&context, row) {
+            let checked = match self.check_row(&context, row, schema) {
                 Ok(checked) => checked,
                 Err(error) => return Some(FrameRefusal::Unavailable(error.message)),
             };
@@ -263,17 +269,24 @@ impl CelValidator {
     pub(crate) fn combined_error(
         this: Option<&Self>,
         rows: &RowBatch,
+        schema: Option<&Schema>,
         invalid: InvalidEntries,
         deadline: Instant,
     ) -> RequestError {
         match this {
-            Some(validator) => validator.merge_failures(rows, invalid, deadline),
+            Some(validator) => validator.merge_failures(rows, schema, invalid, deadline),
             None => RequestError::validation_failed(&invalid, false),
         }
     }
 
-    fn merge_failures(&self, rows: &RowBatch, invalid: InvalidEntries, deadline: Instant) -> RequestError {
-        let (failing, mut more) = match self.find_failures(rows, deadline) {
+    fn merge_failures(
+        &self,
+        rows: &RowBatch,
+        schema: Option<&Schema>,
+        invalid: InvalidEntries,
+        deadline: Instant,
+    ) -> RequestError {
+        let (failing, mut more) = match self.find_failures(rows, schema, deadline) {
             Ok(found) => found,
             // If the CEL validator times out, report only the schema violations found earlier.
             Err(_) => return RequestError::validation_failed(&invalid, true),
@@ -297,20 +310,30 @@ impl CelValidator {
 
     /// Evaluates the CEL validator on `rows`. Returns the indexes and reasons of up to [`MAX_FAILURES`] rejected rows,
     /// and true if it stopped before checking all rows.
-    fn find_failures(&self, rows: &RowBatch, deadline: Instant) -> Result<(InvalidEntries, bool), RequestError> {
+    fn find_failures(
+        &self,
+        rows: &RowBatch,
+        schema: Option<&Schema>,
+        deadline: Instant,
+    ) -> Result<(InvalidEntries, bool), RequestError> {
         let _caches = self.reserve_regex_caches()?;
-        pattern::with_patterns(&self.patterns, deadline, || self.check_rows(rows, deadline))
+        pattern::with_patterns(&self.patterns, deadline, || self.check_rows(rows, schema, deadline))
     }
 
     fn reserve_regex_caches(&self) -> Result<Option<BudgetReservation>, RequestError> {
         self.complexity.uses_regex.then(|| self.memory.reserve(pattern::matching_bytes(&self.patterns))).transpose()
     }
 
-    fn check_rows(&self, rows: &RowBatch, deadline: Instant) -> Result<(InvalidEntries, bool), RequestError> {
+    fn check_rows(
+        &self,
+        rows: &RowBatch,
+        schema: Option<&Schema>,
+        deadline: Instant,
+    ) -> Result<(InvalidEntries, bool), RequestError> {
         let context = Context::with_env(Arc::clone(&ENVIRONMENT));
         let mut failures = Vec::new();
         for (index, row) in rows.iter().enumerate() {
-            let checked = self.check_row(&context, row)?;
+            let checked = self.check_row(&context, row, schema)?;
             // Check the deadline before the result, so that an evaluation that ran out of time is not reported as an
             // invalid entry.
             if Instant::now() > deadline {
@@ -328,11 +351,17 @@ impl CelValidator {
     }
 
     /// Returns the verdict on one row, or fails if the memory to evaluate it is not available.
-    fn check_row(&self, context: &Context<'_, '_>, row: &[u8]) -> Result<Result<(), String>, RequestError> {
-        let entry = match json::parse(row) {
+    fn check_row(
+        &self,
+        context: &Context<'_, '_>,
+        row: &[u8],
+        schema: Option<&Schema>,
+    ) -> Result<Result<(), String>, RequestError> {
+        let mut entry = match json::parse(row) {
             Ok(entry) => entry,
             Err(error) => return Ok(Err(error.to_string())),
         };
+        decimal::to_numbers(&mut entry, schema.map_or(&[], Schema::columns));
         // Skip cost estimation if the row is short and the CEL expression has no loops and builds no large values: it
         // cannot exceed the limits.
         if !self.complexity.allocates && self.complexity.loop_depth == 0 && row.len() <= SHORT_ROW_BYTES {
@@ -547,6 +576,7 @@ fn path(expression: &IdedExpr) -> Option<String> {
 }
 
 pub(crate) mod cost;
+mod decimal;
 pub(crate) mod duration;
 pub(crate) mod macros;
 pub(crate) mod memory;

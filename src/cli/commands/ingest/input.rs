@@ -79,7 +79,7 @@ pub(super) fn check_input(load: &Load<'_>, layout: &TableLayout, validator: Opti
         position = (source, rows_before + batch.rows as u64);
         let Some(validator) = validator else { return Ok(0) };
         let check = |chunk: &[u8], first_row: u64| {
-            check_ndjson_rows(validator, chunk).map_err(|error| {
+            check_ndjson_rows(validator, chunk, layout.schema()).map_err(|error| {
                 let failure = error.details.as_ref().map(|details| &details["failures"][0]);
                 let failure = failure.and_then(|it| Some((it["index"].as_u64()?, it["reason"].as_str()?)));
                 let (index, reason) = failure.unwrap_or((0, &error.message));

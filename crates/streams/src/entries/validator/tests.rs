@@ -25,7 +25,7 @@ fn rows(texts: &[&str]) -> RowBatch {
 
 fn failing(source: &str, texts: &[&str]) -> Vec<u64> {
     let validator = compile_stored(source).expect("compiles");
-    match validator.check(&rows(texts), Instant::now() + Duration::from_secs(20)) {
+    match validator.check(&rows(texts), None, Instant::now() + Duration::from_secs(20)) {
         Ok(()) => Vec::new(),
         Err(error) => {
             assert_eq!(error.code, "validation_failed", "{error}");
@@ -386,6 +386,7 @@ fn failure_indexes_account_for_schema_violations() {
 #[test]
 fn validation_stops_at_the_deadline() {
     let validator = compile_stored("entry.a == 1").expect("compiles");
-    let error = validator.check(&rows(&[r#"{"a":1}"#]), Instant::now() - Duration::from_secs(1)).expect_err("late");
+    let error =
+        validator.check(&rows(&[r#"{"a":1}"#]), None, Instant::now() - Duration::from_secs(1)).expect_err("late");
     assert_eq!(error.kind, ErrorKind::Unavailable);
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use streamcast_journal::{FrameRefusal, FrameValidationRequest, FrameValidationResult, WriterJob};
 
+use crate::DurableStream;
 use crate::entries::error::RequestError;
 use crate::entries::limits::VALIDATION_TIMEOUT;
 use crate::entries::service::StreamService;
@@ -48,23 +49,27 @@ impl StreamService {
             return Ok((current.version, vec![None; request.frames.len()]));
         };
         if validator.can_run_inline(request.rows.body.len()) {
-            return Ok((current.version, verdicts(&validator, &request)));
+            return Ok((current.version, verdicts(&validator, &stream, &request)));
         }
         let permit = Arc::clone(&self.validation_slots).acquire_owned().await;
         self.run_blocking(move || {
             let _permit = permit;
-            Ok((current.version, verdicts(&validator, &request)))
+            Ok((current.version, verdicts(&validator, &stream, &request)))
         })
         .await
     }
 }
 
 /// Checks the frames of `request` in order for one [`TIME_SLICE`], and always the first.
-fn verdicts(validator: &CelValidator, request: &FrameValidationRequest) -> Vec<Option<FrameRefusal>> {
+fn verdicts(
+    validator: &CelValidator,
+    stream: &DurableStream,
+    request: &FrameValidationRequest,
+) -> Vec<Option<FrameRefusal>> {
     let (started, mut verdicts) = (Instant::now(), Vec::new());
     for frame in &request.frames {
         let rows = frame.clone().map(|index| request.rows.row(index));
-        verdicts.push(validator.check_frame(rows, Instant::now() + VALIDATION_TIMEOUT));
+        verdicts.push(validator.check_frame(rows, stream.served.schema.as_ref(), Instant::now() + VALIDATION_TIMEOUT));
         if started.elapsed() > TIME_SLICE {
             break;
         }

@@ -302,7 +302,13 @@ impl StreamService {
                 }
             })?;
             if !invalid.is_empty() {
-                return Err(CelValidator::combined_error(validator.as_deref(), &parsed.rows, invalid, deadline));
+                return Err(CelValidator::combined_error(
+                    validator.as_deref(),
+                    &parsed.rows,
+                    schema,
+                    invalid,
+                    deadline,
+                ));
             }
             let keyed = parsed.key.clone().map(|key| IdempotencyKey {
                 operation: IdempotentRequestKind::Insert,
@@ -310,7 +316,7 @@ impl StreamService {
                 body_hash: Sha256::digest(&body).into(),
             });
             if let Some(validator) = &validator {
-                validator.check(&parsed.rows, deadline)?;
+                validator.check(&parsed.rows, schema, deadline)?;
             }
             Ok((parsed, keyed))
         };

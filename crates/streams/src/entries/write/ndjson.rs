@@ -19,14 +19,15 @@ use crate::entries::validator::{CelValidator, with_validator_stack};
 /// # Errors
 /// `Unprocessable` listing the zero-based lines that fail, `Invalid` if `source` does not compile, `Unavailable` after
 /// the time limit.
-pub fn check_ndjson_rows(source: &str, ndjson: &[u8]) -> Result<(), RequestError> {
+pub fn check_ndjson_rows(source: &str, ndjson: &[u8], schema: &Schema) -> Result<(), RequestError> {
+    let schema = Some(schema);
     let check = || {
         let validator = CelValidator::compile_stored(source, &Default::default())?;
         let (parsed, invalid) = parse_lines(ndjson, None, &mut PublishFrameParser::new())?;
         let deadline = Instant::now() + VALIDATION_TIMEOUT;
         match invalid.is_empty() {
-            true => validator.check(&parsed.rows, deadline),
-            false => Err(CelValidator::combined_error(Some(&validator), &parsed.rows, invalid, deadline)),
+            true => validator.check(&parsed.rows, schema, deadline),
+            false => Err(CelValidator::combined_error(Some(&validator), &parsed.rows, schema, invalid, deadline)),
         }
     };
     with_validator_stack(check)
