@@ -46,6 +46,20 @@ class StreamChanges(AdminTestCase):
         await self.broker.start()
         self.assertEqual(await self.settings(), before)
 
+    async def test_configured_retention_cannot_be_lifted(self):
+        self.broker.sections = "[[stream]]\nname = 'c'\ndurable = true\nmax_age = '1d'\n"
+        await self.broker.restart()
+        self.assertIn("with another max_age", await self.admin(self.broker, "retain", "c", "--max-age", "none", code=2))
+        self.assertEqual((await self.call("PUT", "streams/c/retention", {"maxAgeS": 99_999_999}))[0], 409)
+        await self.admin(self.broker, "retain", "c", "--max-age", "1d", "--max-bytes", "1GiB", "--yes")
+
+    async def test_retain_says_when_rows_have_yet_to_expire(self):
+        await self.insert({"id": 1})
+        await self.broker.stop()
+        await self.admin(self.broker, "flush", "s")
+        process = await self.begin("retain", "s", "--max-age", "1ms", "--yes", *self.location(self.broker))
+        self.assertIn(b"rows below offset 2 expire at the next maintenance pass", (await process.communicate())[1])
+
     async def test_names_have_one_rule(self):
         for name in "a?b", "a#b", "..", "a\nb":
             self.assertEqual((await self.call("POST", "admin/create", {"stream": name}))[0], 400, name)

@@ -15,9 +15,8 @@ use crate::cli::time_format::format_retention;
 
 /// Set a stream's retention period
 ///
-/// The broker hides expired rows from client snapshots, drops their files from the table an hour later, and deletes the
-/// files when the table's snapshots expire. Only whole files are dropped; until then, replays and Iceberg readers still
-/// see the rows.
+/// Rows expire in whole files, at the broker's next maintenance pass or with `maintain`. All reads through the broker
+/// then omit them. Their files leave the table an hour later, and are deleted when the table's snapshots expire.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["retain trades --max-age 30d", "retain trades --dry-run"]))]
 pub(crate) struct RetentionCommandArgs {
@@ -63,6 +62,12 @@ pub(crate) fn run(args: RetentionCommandArgs) -> CliResult {
     let retained = call(false)?;
     if let Some(floor) = retained.pending_floor {
         print_stderr(format_args!("note: rows below offset {floor} have already expired and will still be deleted"));
+    }
+    if update.sets_limit()
+        && let Ok(RetainedStream { preview: Some(RetentionPreview { floor, deletes_files: false, .. }), .. }) =
+            call(true)
+    {
+        print_stderr(format_args!("note: rows below offset {floor} expire at the next maintenance pass"));
     }
     let policy = RetentionPolicy { max_age_us: retained.retention_us, max_bytes: retained.retention_bytes };
     admin.print(&retained, |_| format!("{name} keeps rows {}", format_retention(policy)))

@@ -8,7 +8,7 @@ use streamcast_proto::RetentionUpdate;
 
 use super::context::StreamOperations;
 use super::error::RejectedOperation;
-use super::report::{RetainedStream, RetentionPreview};
+use super::report::{DeclarationSource, RetainedStream, RetentionPreview};
 use super::service::{Locking, StreamRef};
 use crate::{ServiceError, StreamService};
 
@@ -16,7 +16,8 @@ impl StreamService {
     /// Changes a stream's retention limits. With `dry_run`, only reports what would expire.
     ///
     /// # Errors
-    /// Fails if a limit is not positive, the stream has a history guard, or its metadata cannot be written.
+    /// Fails if a limit is not positive or differs from a configured one, the stream has a history guard, or its
+    /// metadata cannot be written.
     pub fn retain(
         self: &Arc<Self>,
         stream: StreamRef<'_>,
@@ -49,6 +50,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
                 }
             };
         } else {
+            self.check_configured_retention(name, update)?;
             if update.sets_limit() {
                 self.ensure_not_guarded(name)?;
             }
@@ -63,5 +65,17 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             pending_floor: report.pending_floor,
             preview,
         })
+    }
+
+    /// Fails if the next start would replace a limit of `update` with that of the configuration.
+    fn check_configured_retention(&self, name: &str, update: RetentionUpdate) -> Result<(), ServiceError> {
+        let Some(configured) = self.configured(name).map(|it| it.retention) else { return Ok(()) };
+        let key = match () {
+            () if configured.max_age_us.zip(update.max_age_us).is_some_and(|(a, b)| a != b) => "max_age",
+            () if configured.max_bytes.zip(update.max_bytes).is_some_and(|(a, b)| a != b) => "max_bytes",
+            () => return Ok(()),
+        };
+        let (declared_in, difference) = (DeclarationSource::Configuration, format!("with another {key}"));
+        Err(RejectedOperation::DeclaredDifferently { stream: name.to_owned(), declared_in, difference }.into())
     }
 }
