@@ -125,10 +125,15 @@ class StreamChanges(AdminTestCase):
         stricter = schema("a", required=("id", "b")), schema(required=("id", "a")), schema("a", minimum=1), schema()
         for document in stricter:
             refusal = await self.admin(self.broker, "migrate", "s", "--schema", self.file(document), code=2)
-            self.assertRegex(refusal, r"(?s)1 connected publisher.*not_confirmed")
+            self.assertRegex(refusal, r"(?s)1 active publisher.*not_confirmed")
         migrate = "migrate", "s", "--schema", self.file(stricter[2]), *self.location(self.broker)
         self.assertEqual((on_terminal(*migrate, typed=b"n\n")[0], await self.insert({"id": 0})), (2, 200))
         self.assertEqual((on_terminal(*migrate, typed=b"y\n")[0], await self.insert({"id": 0})), (0, 422))
+
+    async def test_recent_insert_counts_as_a_publisher(self):
+        await self.insert({"id": 0})
+        await self.admin(self.broker, "migrate", "s", "--schema", self.file(schema("a", minimum=1)), code=2)
+        self.assertEqual(await self.insert({"id": 0}), 200)
 
     async def test_migration_without_a_broker_warns_and_goes_ahead(self):
         await self.broker.stop()

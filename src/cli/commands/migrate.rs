@@ -17,7 +17,7 @@ use crate::cli::print::pluralize;
 /// code 1001 and reconnect. Safe to rerun after a crash.
 ///
 /// If the new schema rejects rows that were valid, the command says which, and asks. Without a terminal it then goes
-/// ahead only if no publisher is connected, or with --yes.
+/// ahead only if no publisher is connected and none has inserted over HTTP in the last minute, or with --yes.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["migrate trades --schema trades-v2.json"]))]
 pub(crate) struct MigrateSchemaCommandArgs {
@@ -48,9 +48,9 @@ pub(crate) fn run(
     if confirm.asks() {
         let plan: MigratedStream = target.call(AdminRequest::Migrate(MigrateArgs { dry_run: true, ..args.clone() }))?;
         if !plan.rejects.is_empty() && (plan.publishers > 0 || io::stdin().is_terminal()) {
-            let connected = pluralize(plan.publishers, "connected publisher");
+            let active = pluralize(plan.publishers, "active publisher");
             confirm.confirm(&format!(
-                "Migrate {name}, which has {connected}? It will reject {}.",
+                "Migrate {name}, which has {active}? It will reject {}.",
                 plan.rejects.join(", and ")
             ))?;
         }

@@ -15,7 +15,7 @@ use streamcast_journal::{
 use streamcast_proto::{DiagnosticDisplayExt as _, json};
 use streamcast_seek::SeekHandle;
 use streamcast_session::ServedStream;
-use streamcast_sys::ProcessState;
+use streamcast_sys::{ProcessState, now_us};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::blocking::{BlockingTaskLimiter, panic_error};
@@ -57,6 +57,8 @@ pub struct DurableStream {
     pub(super) validation_slots: Arc<Semaphore>,
     /// Serializes this stream's erase-by-filter requests: held while one of them searches for the matching rows.
     pub(super) search_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Time of the last insert by a client without a publisher connection, in microseconds.
+    last_insert_us: AtomicI64,
 }
 
 /// A stream's CEL row validator and hole count (offsets without a row). Handles from before and after a restart of the
@@ -90,6 +92,18 @@ impl DurableStream {
     /// Returns true if the stream's tables and metadata are on a local file system.
     pub(super) fn is_local(&self) -> bool {
         self.served.metadata.as_ref().is_none_or(|(uri, _)| uri.starts_with("file://"))
+    }
+
+    /// Records an insert by a client, which counts as a publisher for the next minute.
+    pub fn note_insert(&self) {
+        self.last_insert_us.store(now_us(), Release);
+    }
+
+    /// The number of publisher connections, plus one if clients have inserted rows recently.
+    pub(crate) fn active_publishers(&self) -> u64 {
+        const RECENT_US: i64 = 60_000_000;
+        let has_inserts = now_us() - self.last_insert_us.load(Acquire) < RECENT_US;
+        self.served.shared.publishers.load(Acquire).max(0) as u64 + u64::from(has_inserts)
     }
 
     /// Returns the current version of the stream's validator.
@@ -421,6 +435,7 @@ impl StreamService {
             arrow: OnceLock::new(),
             validation_slots: Arc::new(Semaphore::new(MAX_VALIDATING)),
             search_lock: Arc::default(),
+            last_insert_us: AtomicI64::new(0),
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),
         });
         known.insert(journal_id, Arc::clone(&stream));

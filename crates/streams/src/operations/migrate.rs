@@ -1,7 +1,6 @@
 //! The `migrate` operation.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_config::StreamConfig;
 use streamcast_journal::JournalAccess;
@@ -46,7 +45,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             _ => Vec::new(),
         };
         let served = self.manager().and_then(|manager| manager.find(name));
-        let publishers = served.as_ref().map_or(0, |served| served.shared.publishers.load(Relaxed).max(0) as u64);
+        let publishers = self.broker.and_then(|it| it.find(name).ok()).map_or(0, |stream| stream.active_publishers());
         let is_done = served.is_some() && pending != SchemaMigrationStatus::NewLog;
         drop(served);
         let changed = match args.dry_run || is_done {

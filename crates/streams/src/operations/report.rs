@@ -167,7 +167,7 @@ pub struct MigratedStream {
     pub log: LiveLogChange,
     /// The ways in which the new schema rejects rows that the previous one accepted.
     pub rejects: Vec<String>,
-    /// Number of publishers that were connected.
+    /// Number of connected publishers, plus one if HTTP clients inserted rows in the last minute.
     pub publishers: u64,
 }
 

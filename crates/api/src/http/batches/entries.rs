@@ -60,6 +60,7 @@ pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> Handler
     let body = (body, format);
     let (inserted, list) = request.service.insert(&stream, body, &rates, || recheck.check(&stream.served.name)).await?;
     drop(permit);
+    stream.note_insert();
     if publish_slots.is_some() {
         request.service.wait_published(&stream, &inserted, started).await?;
     }
