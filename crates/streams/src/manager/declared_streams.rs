@@ -26,8 +26,8 @@ use crate::registry::runtime::{
     OpenStreamParams, StartedStreamIdentity, StreamReadWriteAccess, StreamStateChangeError,
 };
 use crate::{
-    ControlApiError, FullHistoryRequirement, StorageProfile, StreamDefinition, StreamRegistry, StreamRegistryError,
-    StreamRegistrySettings, check_registry, read_declarations, sync_declaration,
+    ControlApiError, FullHistoryRequirement, RejectedOperation, StorageProfile, StreamDefinition, StreamRegistry,
+    StreamRegistryError, StreamRegistrySettings, check_registry, read_declarations, sync_declaration,
 };
 
 /// Time that clients get to disconnect from a stream that is being stopped.
@@ -320,15 +320,25 @@ impl StreamLifecycleController for StreamManager {
         self.local_metadata(name).map_or(Ok(()), |metadata| check_table_location(&metadata, profile))
     }
 
-    fn can_migrate(&self, name: &str, present: &StreamDefinition, target: &StreamDefinition) -> bool {
-        let Ok(schema) = Schema::compile(&target.schema_value(), true) else { return false };
+    fn check_migration(
+        &self,
+        name: &str,
+        present: &StreamDefinition,
+        target: &StreamDefinition,
+    ) -> Result<(), ControlApiError> {
+        let schema = Schema::compile(&target.schema_value(), true).map_err(|_| ControlApiError::InvalidDeclaration)?;
         let outcome = check_migration(self.root(), name, &schema, changed_order(present, target))
             .map_err(ServiceError::from)
             .and_then(|()| check_stored_validator(&self.journal(), name, &schema));
         if let Err(error) = &outcome {
             tracing::warn!(stream = name, error = %error.coded(), help = error.help_text(), "migration rejected");
         }
-        outcome.is_ok()
+        outcome.map_err(|error| match error {
+            ServiceError::Rejected(RejectedOperation::ValidatorColumn { .. }) => {
+                ControlApiError::ValidatorColumnDropped
+            }
+            _ => ControlApiError::InvalidDeclaration,
+        })
     }
 
     fn is_retired(&self, name: &str) -> bool {

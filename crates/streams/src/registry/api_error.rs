@@ -52,6 +52,8 @@ pub enum ControlApiError {
     TransitionPending,
     /// Error: the submitted stream declaration has an unknown key or an invalid value.
     InvalidDeclaration,
+    /// A migration's schema lacks a column that the stream's validator uses.
+    ValidatorColumnDropped,
     /// Error: the stream is configured to keep its full history and so cannot be recreated, migrated or retired.
     HistoryPrefixProtected,
     /// Error: the stream must be stopped before the requested change can be made.
@@ -87,7 +89,7 @@ pub enum ControlApiError {
 
 impl ControlApiError {
     /// All errors.
-    pub const ALL: [Self; 39] = [
+    pub const ALL: [Self; 40] = [
         Self::AuthenticationRequired,
         Self::Forbidden,
         Self::BrokerUnavailable,
@@ -112,6 +114,7 @@ impl ControlApiError {
         Self::PreconditionFailed,
         Self::TransitionPending,
         Self::InvalidDeclaration,
+        Self::ValidatorColumnDropped,
         Self::HistoryPrefixProtected,
         Self::MustBeStopped,
         Self::MigrationRequired,
@@ -156,7 +159,7 @@ impl ControlApiError {
             Self::PreconditionRequired => "precondition_required",
             Self::PreconditionFailed => "precondition_failed",
             Self::TransitionPending => "transition_pending",
-            Self::InvalidDeclaration => "invalid_declaration",
+            Self::InvalidDeclaration | Self::ValidatorColumnDropped => "invalid_declaration",
             Self::HistoryPrefixProtected => "history_prefix_protected",
             Self::MustBeStopped => "must_be_stopped",
             Self::MigrationRequired => "migration_required",
@@ -178,7 +181,10 @@ impl ControlApiError {
 
 impl std::fmt::Display for ControlApiError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.code().replace('_', " "))
+        match self {
+            Self::ValidatorColumnDropped => f.write_str("the schema lacks a column that the stream's validator uses"),
+            _ => f.write_str(&self.code().replace('_', " ")),
+        }
     }
 }
 

@@ -428,14 +428,9 @@ impl StreamRegistryInner {
                 Some(_) => runtime.check_location(&record.name, self.profile(record)?),
             };
         }
-        if operation.kind == StreamChangeKind::Migration
-            && !runtime.can_migrate(
-                &record.name,
-                &record.definition,
-                &record.migrated(&operation.target, &self.settings.rules)?,
-            )
-        {
-            return Err(ControlApiError::InvalidDeclaration);
+        if operation.kind == StreamChangeKind::Migration {
+            let target = record.migrated(&operation.target, &self.settings.rules)?;
+            runtime.check_migration(&record.name, &record.definition, &target)?;
         }
         Ok(())
     }

@@ -61,7 +61,7 @@ impl StreamStateChangeError {
 
 /// The broker operations that the registry uses to carry out state changes. Every method blocks until it is done.
 ///
-/// Checks such as [`StreamLifecycleController::check_adoptable`] and [`StreamLifecycleController::can_migrate`] may be
+/// Checks such as [`StreamLifecycleController::check_adoptable`] and [`StreamLifecycleController::check_migration`] may be
 /// called from any thread.
 /// Transitions are called one at a time and must be idempotent, because the last one is repeated after a crash.
 pub(crate) trait StreamLifecycleController: Send + Sync {
@@ -112,10 +112,15 @@ pub(crate) trait StreamLifecycleController: Send + Sync {
         Ok(())
     }
 
-    /// Returns true if the stream can be migrated from its current declaration to `target`. An impossible migration
+    /// Checks that the stream can be migrated from its current declaration to `target`. An impossible migration
     /// must be rejected up front, as it would block all later changes. Reads only the local disk.
-    fn can_migrate(&self, _name: &str, _current: &StreamDefinition, _target: &StreamDefinition) -> bool {
-        true
+    fn check_migration(
+        &self,
+        _name: &str,
+        _current: &StreamDefinition,
+        _target: &StreamDefinition,
+    ) -> Result<(), ControlApiError> {
+        Ok(())
     }
 
     /// Returns true if the stream is already retired locally, so that it can be served without contacting its bucket.

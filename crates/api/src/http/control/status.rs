@@ -24,7 +24,11 @@ pub(super) fn status_of(error: ControlApiError) -> u16 {
         E::PreconditionFailed => 412,
         E::BodyTooLarge => 413,
         E::JsonRequired | E::IdentityEncodingRequired => 415,
-        E::InvalidName | E::InvalidDeclaration | E::InvalidDesired | E::InvalidMigration => 422,
+        E::InvalidName
+        | E::InvalidDeclaration
+        | E::ValidatorColumnDropped
+        | E::InvalidDesired
+        | E::InvalidMigration => 422,
         E::IdempotencyKeyRequired | E::PreconditionRequired => 428,
         E::ControlBusy | E::OperationQueueFull | E::QuotaExceeded => 429,
         E::InternalError => 500,
