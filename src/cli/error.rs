@@ -137,6 +137,9 @@ pub(crate) enum CliError {
     #[error("`erase` needs a running broker, and none is serving {}", .0.display())]
     #[diagnostic(code(erase_needs_broker), help("Start the broker, or name it with --root or --url."))]
     EraseWithoutBroker(PathBuf),
+    #[error("stream {0:?} is stopped, and `erase` needs it to be served")]
+    #[diagnostic(code(erase_stream_stopped), help("Set its desired state to `serving` in the control API."))]
+    EraseInStoppedStream(String),
     #[error("one erasure takes at most {0} offsets")]
     #[diagnostic(code(invalid_option))]
     TooManyOffsets(u64),

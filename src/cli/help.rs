@@ -11,12 +11,9 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 4] = [
     ("Serve, publish, subscribe and query", &["serve", "relay", "demo", "publish", "subscribe", "query"]),
     (
         "Manage streams, with or without a running broker",
-        &[
-            "create", "streams", "show", "ingest", "migrate", "alter", "retain", "erase", "flush", "retire", "revive",
-            "delete",
-        ],
+        &["create", "streams", "show", "ingest", "migrate", "alter", "retain", "flush", "retire", "revive", "delete"],
     ),
-    ("Operate a broker", &["connections", "publishers", "cluster", "keys", "backup", "upgrade"]),
+    ("Operate a broker", &["connections", "publishers", "erase", "cluster", "keys", "backup", "upgrade"]),
     ("Diagnose and recover", &["doctor", "schema", "restore", "maintain", "accept-loss"]),
 ];
 

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use streamcast_client::{ApiError, ClientError, RowSelection};
-use streamcast_streams::{AdminError, AdminErrorKind};
+use streamcast_streams::{AdminError, AdminErrorKind, AdminRequest, StreamList, StreamState};
 
 use crate::cli::admin::{AdminArgs, AdminTarget, BrokerConnection, ConfirmArgs, report_admin_error};
 use crate::cli::error::CliError;
@@ -47,7 +47,12 @@ pub(crate) fn run(EraseCommandArgs { name, filter, offsets, ids, confirm, admin 
         None if ids.is_empty() => RowSelection::Offsets(expand(offsets)?),
         None => RowSelection::Ids(ids),
     };
-    let broker = match admin.target()? {
+    let target = admin.target()?;
+    let listed = target.try_call::<StreamList>(AdminRequest::Streams { stream: Some(name.clone()) });
+    if listed.is_some_and(|list| list.streams.iter().any(|stream| stream.state == StreamState::Stopped)) {
+        return Err(CliExitCode::Failed.report(&CliError::EraseInStoppedStream(name)));
+    }
+    let broker = match target {
         AdminTarget::Broker(broker) => broker,
         AdminTarget::Offline(config) => {
             return Err(CliExitCode::Broker.report(&CliError::EraseWithoutBroker(config.root)));
