@@ -48,6 +48,20 @@ class WithoutSignal(RevocationCase):
         self.assertIn("ok", json.loads(await with_timeout(other.recv())))
         self.assertNotIn(b"price", await with_timeout(events.readuntil(b"authentication_required")))
 
+    async def test_idle_readers_end_with_their_key(self):
+        key = tool("keys", "add", "guest", "--grant", "data.read=r", "--file", self.keys)
+        await self.logged(LOADED)
+        events, writer = await asyncio.open_connection("127.0.0.1", self.port)
+        self.addCleanup(writer.close)
+        writer.write(request("GET", "/v1/streams/r/entries", bearer(key) | {"Accept": "text/event-stream"}))
+        await with_timeout(events.readuntil(b": follows"))
+        poll = asyncio.create_task(http(self.port, "GET", "/v1/streams/r/entries?after=head&wait=60", headers=bearer(key)))
+        await asyncio.sleep(0.5)
+        tool("keys", "revoke", key, "--file", self.keys)
+        async with asyncio.timeout(12):
+            await events.readuntil(b"authentication_required")
+            self.assertEqual((await poll).code, 401)
+
     async def test_deleting_the_key_file_revokes_its_keys(self):
         publisher, saved = await self.connect("?publish", bearer(self.key)), self.keys.read_text()
         self.keys.unlink()

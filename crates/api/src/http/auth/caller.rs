@@ -175,6 +175,11 @@ impl AuthenticatedHttpCaller {
         self.principal.allows(action, resource)
     }
 
+    /// Whether the caller's access can end during a request.
+    pub(crate) fn is_revocable(&self) -> bool {
+        self.authenticator.as_ref().is_some_and(|authenticator| authenticator.has_policy())
+    }
+
     /// Re-checks an action that was allowed when the request started, in case the credentials have expired or the
     /// policy has changed.
     #[must_use]

@@ -1,5 +1,6 @@
 //! Periodically re-checks the credentials of long-running requests.
 
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use streamcast_auth::AuthAction;
@@ -9,6 +10,9 @@ use super::caller::AuthenticatedHttpCaller;
 
 /// Interval between authorization checks of a long-running request.
 pub(crate) const REVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval between the checks of a read that waits for rows.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Re-checks that the caller of a long poll, event stream or slow upload is still authorized, as is done for
 /// WebSockets.
@@ -48,5 +52,24 @@ impl CredentialRevalidator {
         }
         let message = "the request's credentials have expired or no longer grant access";
         Err(RequestError::new(ErrorKind::Unauthenticated, "authentication_required", message))
+    }
+
+    /// Waits for `read`, unless the caller loses access meanwhile. Checks again before it returns the result.
+    pub(crate) async fn guard<T>(
+        &mut self,
+        stream: &str,
+        read: impl Future<Output = Result<T, RequestError>>,
+    ) -> Result<T, RequestError> {
+        let mut read = pin!(read);
+        loop {
+            let result = match self.caller.is_revocable() {
+                true => tokio::time::timeout(IDLE_CHECK_INTERVAL, &mut read).await.ok(),
+                false => Some((&mut read).await),
+            };
+            self.check(stream)?;
+            if let Some(result) = result {
+                return result;
+            }
+        }
     }
 }

@@ -321,9 +321,7 @@ async fn long_poll(
     // Cancel the long poll if the client disconnects, so that it no longer counts against the limit on waiting
     // requests.
     let on_wait = || request.activity.iter().for_each(|activity| activity.set_long_lived(true));
-    let page = request.service.read_or_wait(stream, read, Instant::now() + wait, on_wait).await?;
-    recheck.check(&stream.served.name)?;
-    Ok(page)
+    recheck.guard(&stream.served.name, request.service.read_or_wait(stream, read, Instant::now() + wait, on_wait)).await
 }
 
 async fn json_page(

@@ -68,8 +68,8 @@ impl AuthCheckedStreamReader {
     /// Returns the next chunk like [`StreamingRead::next`], failing with 401 if the caller has lost access.
     async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<CachedReadPage>>, RequestError> {
         let started = Instant::now();
-        let page = self.read.next(deadline).await?;
-        self.recheck.check(&self.read.stream().served.name)?;
+        let served = Arc::clone(&self.read.stream().served);
+        let page = self.recheck.guard(&served.name, self.read.next(deadline)).await?;
         if let Some((registration, next)) = self.registration.as_ref().zip(page.as_ref().and_then(|page| page.next)) {
             registration.advance(next);
         }
