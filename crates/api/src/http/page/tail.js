@@ -66,6 +66,7 @@ function shorthandFilter(text, columns) {
     const column = unquote(found[1]) ?? found[1], operator = FILTER_OPERATORS[found[2]], earlier = where.get(column);
     if (operator === undefined) throw new Error(`there is no operator ${found[2]}; list the wanted values, as in ${column}=a|b`);
     if (earlier && (!operator || !Array.isArray(earlier))) throw new Error(`${column} appears twice; use ${column}=a|b to match either value`);
+    if (earlier?.some((bound) => bound.startsWith(`"${operator}":`))) throw new Error(`${column}${found[2]} appears twice; keep one of the two`);
     const parsed = found[3].match(valuePattern).map((value) => filterValue(value, columnAt(columns, column)));
     const value = parsed.length === 1 ? parsed[0] : `[${parsed}]`;
     where.set(column, operator ? [...earlier ?? [], `"${operator}":${value}`] : value);
@@ -89,10 +90,12 @@ function filterText(input, columns) {
   return json;
 }
 
-/** Parses JSON, wrapping integers beyond 2^53 in `JSON.rawJSON` so that `JSON.stringify` reproduces them exactly. */
+/** Parses JSON, wrapping numbers that a double would change in `JSON.rawJSON` so that `JSON.stringify` reproduces them exactly. */
 function parseRow(text) {
+  const digits = (number) => number.replace(/e.*|\D/gi, "").replace(/^0+|0+$/g, "");
+  const isChanged = (value, source) => (Number.isInteger(value) && !Number.isSafeInteger(value)) || (source.length > 15 && digits(source) !== digits(String(value)));
   return JSON.parse(text, (key, value, context) =>
-    typeof value === "number" && Number.isInteger(value) && !Number.isSafeInteger(value) && context?.source ? JSON.rawJSON(context.source) : value);
+    typeof value === "number" && context?.source && isChanged(value, context.source) ? JSON.rawJSON(context.source) : value);
 }
 
 /** Cell text is truncated to this length, because laying out megabytes of text blocks the page for seconds. */
