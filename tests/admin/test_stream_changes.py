@@ -6,6 +6,7 @@ import json
 from admin.admin_case import AdminTestCase
 from cli.terminal import on_terminal
 from support.broker import Broker, http
+from support.cli_case import declare, revise, wait_for_operations
 
 
 def schema(*optional: str, required=("id",), **constraints) -> dict:
@@ -109,6 +110,20 @@ class StreamChanges(AdminTestCase):
         await self.admin(self.broker, "alter", "s", "--validator", "entry.a > 0")
         self.assertIn("validator", await self.admin(self.broker, "migrate", "s", "--schema", self.file(schema()), "--yes", code=2))
         self.assertEqual(await self.insert({"id": 1, "a": 1}), 200)
+
+    async def test_declared_stream_that_is_stopped_names_its_obstacles(self):
+        broker = await self.enterAsyncContext(Broker(registry={}))
+        await declare(broker, "d", schema("a"))
+        for revision, state in enumerate(("serving", "stopped"), 1):
+            await wait_for_operations(broker, "d")
+            await revise(broker, "d/desired", revision, {"state": state})
+        await wait_for_operations(broker, "d")
+        await self.admin(broker, "alter", "d", "--validator", "entry.a > 0")
+        self.assertIn("[erase_stream_stopped]", await self.admin(broker, "erase", "d", "--offset", 1, "--yes", code=1))
+        body = {"stream_id": (await self.result(broker, "show", "d"))["stream_id"], "schema": schema(), "sort_by": []}
+        headers = {"If-Match": '"3"', "Idempotency-Key": "m", "Content-Type": "application/json"}
+        answer = await http(broker.port, "POST", "/control/v1/streams/d/migrations", headers=headers, body=json.dumps(body).encode())
+        self.assertEqual((answer.code, "validator" in answer.text), (422, True), answer.text)
 
     async def test_concurrent_migrations_keep_each_others_columns(self):
         added = "b", "c", "d"

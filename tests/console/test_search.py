@@ -2,6 +2,7 @@
 
 import re
 from datetime import UTC, datetime, timedelta, timezone
+from urllib.request import urlopen
 
 from playwright.sync_api import expect
 
@@ -126,10 +127,18 @@ class Search(BrokerPage):
                     ("symbol='BTC-USD", "cannot read the value"), ("price===10", "cannot read the value"), ("symbol!=ETH-USD", "no operator !="),
                     ("price<>1", "no operator <>"), ("price=ten", "price holds numbers"), ("size=1.5", "size holds integers"),
                     ("open=yes", "open holds true or false"), ('{"price":[5,"10"]}', "price holds numbers"), ('{"symbol":5}', "symbol holds text"),
+                    ("price>7 price>2", "price> appears twice"),
                 ]:
                     self.enter(page, f"#{prefix}-where", text)
                     expect(page.locator(f"#{prefix}-status")).to_contain_text(problem)
                     expect(page.locator(f"#{prefix}-where")).to_have_attribute("aria-invalid", "true")
+
+    def test_numbers_keep_their_digits(self):
+        self.broker.admin("create", stream="digits")
+        urlopen(f"http://{self.broker.address}/v1/streams/digits/entries", b'{"entries":[{"p":1.123456789012345678}]}').close()
+        for tab, prefix in (("tail", "tail"), ("history", "browse")):
+            with self.page(f"/streams/digits/{tab}") as page:
+                expect(page.locator(f"#{prefix}-table tbody")).to_contain_text("1.123456789012345678")
 
     def test_tail_says_when_it_omits_rows(self):
         with self.page("/streams/pages/tail") as page:
