@@ -8,7 +8,7 @@ from support.settings import REPOSITORY
 #: Responses that cannot be triggered reliably on a single broker, each with the test that covers it.
 SHOWN_ELSEWHERE = {
     (429, "control_unavailable"): "concurrent_mutations_are_limited_to_max_pending",
-    (503, "broker_unavailable"): "closing_registry_rejects_requests",
+    (503, "broker_unavailable"): "mutation_whose_commit_fails_is_retryable_and_not_stored",
     (503, "broker_stopping"): "shutdown_during_validation_is_reported",
     (409, "foreign_stream"): "test_a_foreign_stream_cannot_be_created",
 }

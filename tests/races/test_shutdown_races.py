@@ -83,15 +83,16 @@ class ShutdownRaces(PausedThreadTestCase):
             self.assertEqual(kept.getresponse().status, 200)
 
     async def test_unfinished_cleanup_of_a_deleted_stream_is_not_a_shutdown_error(self):
-        # With a registry, the deletion needs the writer only after it has stopped serving the stream.
         async with Broker(stream("r", A), registry={}, prefix=PRESIZED_ARENAS, stop_timeout_s=TIMEOUT_S) as broker:
             call, writer = await self.ready_caller(broker), thread_of(broker, "sc-writer")
             self.assertEqual(call("POST", "/v1/streams", name="s"), 201)
             deleter = self.enterContext(closing(HTTPConnection("127.0.0.1", broker.port, timeout=TIMEOUT_S)))
             with ExitStack() as http:
-                with paused_thread(broker, "sc-writer"):
+                with paused_thread(broker, "sc-writer") as step:
                     deleter.request("DELETE", "/v1/streams/s")
-                    await eventually(lambda: call("GET", "/v1/streams/s") != 200, "the stream is still served")
+                    # The deletion reads the journal, stops serving the stream, and only then commits.
+                    while call("GET", "/v1/streams/s") == 200:
+                        step()
                     step_until_syscall(broker, "http", http.enter_context(paused_thread(broker, "http")), EPOLL_WAITS)
                 await eventually(lambda: not (broker.root / "s").exists(), "the stream was not deleted")
                 with paused_thread(broker, main_of(broker)) as step:

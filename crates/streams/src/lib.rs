@@ -71,7 +71,7 @@ pub use manager::throttle::AdminOperationPermit;
 pub use operations::admin_error::{AdminError, AdminErrorKind, InvalidAdminRequest};
 pub use operations::connections::{ConnectionList, ListedConnection};
 pub use operations::create::{IfExists, check_request};
-pub use operations::delete::IfDeclared;
+pub use operations::delete::DeleteMode;
 pub use operations::error::{RejectedOperation, lifecycle_error};
 pub use operations::offline::execute_offline;
 pub use operations::publishers::{ListedPublisher, PublisherList};

@@ -14,7 +14,7 @@ use streamcast_journal::{AdminJob, Command, DeletedStream, JournalAccess as _, J
 use streamcast_lake::MetadataError;
 use streamcast_session::ServedStream;
 use streamcast_streams::{
-    AdminError, AdminErrorKind, CreateStreamArgs, IfDeclared, IfExists, ServiceError, StreamManager, StreamRef,
+    AdminError, AdminErrorKind, CreateStreamArgs, DeleteMode, IfExists, ServiceError, StreamManager, StreamRef,
     StreamService,
 };
 
@@ -77,7 +77,7 @@ impl TestBroker {
 
     fn delete(&self, served: &ServedStream) -> Result<(), ServiceError> {
         let stream = StreamRef { name: &served.name, stream_id: served.stream_id.as_deref() };
-        self.run(|service| service.delete(stream, IfDeclared::Refuse, || {})).map(drop)
+        self.run(|service| service.delete(stream, DeleteMode::Strict, || {})).map(drop)
     }
 
     /// Commits the deletion of a stream, and leaves its storage in the trash.

@@ -16,13 +16,13 @@ use crate::manager::cleanup;
 use crate::manager::probe::{OPEN_PROBE_TIMEOUT, check_responsive};
 use crate::{StreamRegistryRecord, StreamService};
 
-/// The treatment of a stream that is declared through the control API.
+/// How far a deletion goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum IfDeclared {
-    /// The declaration is deleted with the stream.
-    Delete,
-    /// The request fails.
-    Refuse,
+pub enum DeleteMode {
+    /// Also deletes a control API declaration, and a stream whose tables cannot be checked, with a warning.
+    Force,
+    /// Fails in both cases, for callers that cannot show a warning.
+    Strict,
 }
 
 impl StreamService {
@@ -34,10 +34,11 @@ impl StreamService {
     pub fn delete(
         self: &Arc<Self>,
         stream: StreamRef<'_>,
-        if_declared: IfDeclared,
+        mode: DeleteMode,
         on_recorded: impl FnOnce(),
     ) -> Result<DeletedStreamReport, ServiceError> {
-        self.run(stream, Locking::Deletion, |operations| operations.delete(stream.name, if_declared, on_recorded))
+        let locking = if mode == DeleteMode::Force { Locking::ForcedDeletion } else { Locking::Deletion };
+        self.run(stream, locking, |operations| operations.delete(stream.name, mode, on_recorded))
     }
 }
 
@@ -46,7 +47,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
     pub(super) fn delete(
         &mut self,
         name: &str,
-        if_declared: IfDeclared,
+        mode: DeleteMode,
         on_recorded: impl FnOnce(),
     ) -> Result<DeletedStreamReport, ServiceError> {
         if self.configured(name).is_some() {
@@ -58,7 +59,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         let is_in_effect = |declared: StreamRegistryRecord| {
             self.config.registry.is_some() || declared.stream_id.as_ref() == record.as_ref().map(|it| &it.stream_id)
         };
-        if if_declared == IfDeclared::Refuse && self.declared(name)?.is_some_and(is_in_effect) {
+        if mode == DeleteMode::Strict && self.declared(name)?.is_some_and(is_in_effect) {
             return Err(RejectedOperation::Declared(name.to_owned()).into());
         }
         let Some(record) = record else {
@@ -75,11 +76,12 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         match checked {
             // The removal of the stream's files repeats the ownership check, and is retried until it succeeds.
             Err(error)
-                if error.is_storage_fault()
-                    || matches!(
-                        error,
-                        ServiceError::Lifecycle(LifecycleError::Metadata(MetadataError::Missing { .. }))
-                    ) =>
+                if mode == DeleteMode::Force
+                    && (error.is_storage_fault()
+                        || matches!(
+                            error,
+                            ServiceError::Lifecycle(LifecycleError::Metadata(MetadataError::Missing { .. }))
+                        )) =>
             {
                 warnings.push(format!("the stream's tables may remain: {}", error.coded()));
             }

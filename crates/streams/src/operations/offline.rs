@@ -9,7 +9,7 @@ use streamcast_proto::RetentionUpdate;
 use super::connections::ConnectionList;
 use super::context::StreamOperations;
 use super::create::IfExists;
-use super::delete::IfDeclared;
+use super::delete::DeleteMode;
 use super::error::{RejectedOperation, not_found};
 use super::report::StreamList;
 use super::{create, listing};
@@ -80,7 +80,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             }
             AdminRequest::Backup { directory, streams } => json!(self.backup(&directory, streams, call)?),
             AdminRequest::RestoreBackup(args) => json!(self.restore_backup(&args, call)?),
-            AdminRequest::Delete { stream } => json!(self.delete(&stream, IfDeclared::Delete, || {})?),
+            AdminRequest::Delete { stream } => json!(self.delete(&stream, DeleteMode::Force, || {})?),
             _ => return Err(RejectedOperation::NeedsBroker.into()),
         })
     }

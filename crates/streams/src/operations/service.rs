@@ -10,7 +10,7 @@ use streamcast_proto::RetentionUpdate;
 use super::admin_error::{AdminError, AdminErrorKind};
 use super::context::StreamOperations;
 use super::create::IfExists;
-use super::delete::IfDeclared;
+use super::delete::DeleteMode;
 use super::error::{RejectedOperation, kind_of, not_found};
 use super::listing;
 use super::report::{RestoredStream, StreamDetails, StreamList};
@@ -52,8 +52,10 @@ pub(super) enum Locking {
     Name,
     /// Also the control API, whose declaration the operation may change.
     Declaration,
-    /// The same, but the operation goes ahead if the stream's directory hangs.
+    /// Like `Name`, but the operation goes ahead if the stream's directory hangs.
     Deletion,
+    /// Like `Declaration`, but the operation goes ahead if the stream's directory hangs.
+    ForcedDeletion,
 }
 
 /// These methods block on the disk, the object store and clients. Call them on a blocking thread of the HTTP runtime.
@@ -90,7 +92,7 @@ impl StreamService {
             AdminRequest::Retire { stream } => json!(self.retire(stream.as_str().into())?),
             AdminRequest::Revive { stream } => json!(self.revive(stream.as_str().into())?),
             AdminRequest::Restore(args) => json!(self.restore(&args, None)?),
-            AdminRequest::Delete { stream } => json!(self.delete(stream.as_str().into(), IfDeclared::Delete, || {})?),
+            AdminRequest::Delete { stream } => json!(self.delete(stream.as_str().into(), DeleteMode::Force, || {})?),
             AdminRequest::Append { stream, stream_id, rows } => json!(self.append(&stream, &stream_id, rows)?),
             AdminRequest::Show { stream } => json!(self.show(stream.as_str().into())?),
             AdminRequest::Streams { stream } => {
@@ -170,7 +172,7 @@ impl StreamService {
             manager.check_responsive(name, None)?;
         }
         let _external_change = match locking {
-            Locking::Declaration | Locking::Deletion => Some(manager.begin_external_change(name)?),
+            Locking::Declaration | Locking::ForcedDeletion => Some(manager.begin_external_change(name)?),
             _ => None,
         };
         let busy = || ServiceError::Busy { name: name.to_owned() };

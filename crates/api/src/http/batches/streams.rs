@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::json::parse_unique;
 use streamcast_streams::{
-    AlterArgs, AlteredStream, CreateStreamArgs, CreatedStream, DurableStream, ErrorKind, IfDeclared, IfExists,
+    AlterArgs, AlteredStream, CreateStreamArgs, CreatedStream, DeleteMode, DurableStream, ErrorKind, IfExists,
     MAX_LISTED, OperationPool, RejectedOperation, RequestError, ServiceError, id_from_uuid, is_valid_stream_name,
     parse_json_object, rfc3339_millis,
 };
@@ -187,7 +187,7 @@ pub(crate) async fn delete(request: BatchApiRequestParts, body: Body) -> Handler
     let target = Arc::clone(&stream);
     let deletion = request.service.spawn(OperationPool::Delete, move |service| {
         // The request may have been cancelled.
-        service.delete(target.reference(), IfDeclared::Refuse, || recorded.send(()).unwrap_or_default())
+        service.delete(target.reference(), DeleteMode::Strict, || recorded.send(()).unwrap_or_default())
     });
     tokio::select! {
         // The remaining steps continue in the background.
