@@ -38,8 +38,10 @@ pub(super) fn find_lost_column<'s>(
     dropped: &[String],
 ) -> Option<&'s str> {
     let before_addition = earlier.iter().rfind(|schema| missing(current, schema).next().is_some())?;
-    let lost =
-        missing(current, next).find(|name| lacks(before_addition, name) && !dropped.iter().any(|it| it == name))?;
+    let is_renamed = |name: &str| next.columns().iter().any(|column| column.name.to_lowercase() == name.to_lowercase());
+    let is_lost =
+        |name: &&str| lacks(before_addition, name) && !is_renamed(name) && !dropped.iter().any(|it| it == name);
+    let lost = missing(current, next).find(is_lost)?;
     let old_columns = properties(current);
     let is_kept = |(name, column): (&String, &Value)| old_columns[name] == *column;
     let only_undoes = missing(current, next).all(|name| earlier.iter().any(|schema| lacks(schema, name)))
@@ -114,7 +116,7 @@ mod tests {
             assert_eq!(find_lost_column(&earlier, &current, &schema(stale), &[]), Some("b"), "{stale}");
             assert_eq!(find_lost_column(&earlier, &current, &schema(stale), &["b".to_owned()]), None, "{stale}");
         }
-        for fresh in ["a x", "a b? c?", "a x b? c?"] {
+        for fresh in ["a x", "a b? c?", "a x b? c?", "a x B?"] {
             assert_eq!(find_lost_column(&earlier, &current, &schema(fresh), &[]), None, "{fresh}");
         }
         assert_eq!(find_lost_column(&[Schema::any_object()], &schema("a"), &schema("b"), &[]), Some("a"));
