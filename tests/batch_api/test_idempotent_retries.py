@@ -57,7 +57,7 @@ class IdempotentRetryTests(ApiCase):
                 self.assert_duplicate_response(created, api.insert("t", [row], idempotencyKey="k"))
                 self.assert_duplicate_response(erased, api.erase("t", where={"name": "a"}, idempotencyKey="k"))
                 self.assertEqual(api.erase("t", where={"name": "b"}, idempotencyKey="k").code, (409, "idempotency_key_reused"))
-                self.assertEqual(api.erase("t", where={"name": "b"}, idempotencyKey="new").code, (400, "invalid_where"))
+                self.assertEqual(api.erase("t", where={"absent": "b"}, idempotencyKey="new").code, (400, "invalid_where"))
                 fits = {"id": 2, "price": 1}
                 refused = (422, "validation_failed") if state == "migrated" else (409, "stream_retired")
                 self.assertEqual(api.insert("t", [row], idempotencyKey="new").code, refused)

@@ -33,7 +33,7 @@ class MigratedStreamTests(ApiCase):
     async def migrate(self, columns: dict) -> None:
         path = self.broker.home / "next.json"
         path.write_text(json.dumps(columns))
-        await in_thread(self.broker.tool, "migrate", "t", "--schema", path)
+        await in_thread(self.broker.tool, "migrate", "t", "--schema", path, "--drop", "venue", "--yes")
 
     async def frames(self, query: str, count: int) -> list[bytes]:
         peer, _ = await self.broker.attach("t", query)

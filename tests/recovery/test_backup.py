@@ -185,7 +185,7 @@ class Contents(BackupCase):
                 await self.control(broker, "create", name, "--schema", schema_file(broker, A), "--max-replay", "5")
                 await broker.publish(name, rows(1, 2))
             await self.control(broker, "stop", "stopped")
-            broker.tool("retire", "retired")
+            broker.tool("retire", "retired", "--yes")
             await declare(broker, "unserved", A)
             await wait_for_operations(broker, "unserved")
             views = [await self.control(broker, "show", name) for name in ("r", "stopped", "retired", "unserved")]

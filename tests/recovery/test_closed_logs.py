@@ -112,7 +112,7 @@ class ClosedLogs(AsyncTestCase):
         async with Broker(stream("r", columns(**narrow))) as broker:
             await in_files(broker, '{"i":0,"f":-0.0}', '{"i":-2147483648,"f":0.5}', '{"i":2147483647,"f":-1.5}')
             for more in "a", "b":
-                broker.tool("migrate", "r", "--schema", schema_file(broker, columns(**narrow, **{more: {"type": "string"}})))
+                broker.tool("migrate", "r", "--schema", schema_file(broker, columns(**narrow, **{more: {"type": "string"}})), "--drop", "a")
             first = pyarrow.parquet.read_table(broker.root / "r/r.manifest.parquet").to_pylist()[0]
             self.assertEqual([first[name][end] for name in "if" for end in ("min", "max")], [-(2**31), 2**31 - 1, -1.5, 0.5])
             self.assertEqual([await snapshot(broker, term) for term in (("i", "<", 0), ("f", "<=", -1.5))], [[2], [3]])

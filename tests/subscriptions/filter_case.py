@@ -83,4 +83,4 @@ class FilterCase(ApiCase):
 
     async def migrate(self, name: str, schema: dict) -> None:
         (self.broker.home / "next.json").write_text(json.dumps(schema))
-        await self.offline("migrate", name, "--schema", str(self.broker.home / "next.json"))
+        await self.offline("migrate", name, "--schema", str(self.broker.home / "next.json"), "--drop", "note")

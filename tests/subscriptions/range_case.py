@@ -108,4 +108,4 @@ class RangeTestCase(unittest.TestCase):
 
     def migrate(self, columns: dict, code: int = 0, name: str = "t") -> str:
         (self.broker.home / "next.json").write_text(json.dumps({"type": "object", "properties": columns, "required": ["id"]}))
-        return self.command("migrate", name, "--schema", "next.json", code=code)
+        return self.command("migrate", name, "--schema", "next.json", "--yes", code=code)

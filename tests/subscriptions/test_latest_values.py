@@ -166,7 +166,7 @@ class LatestValues(RangeTestCase):
         self.assertEqual(self.api.create("http", schema=schema, key=["note"]).json["key"], ["note"])
         self.command("create", "cli", "--key", "note")
         self.command("create", "later")
-        self.command("create", "later", "--key", "note")
+        self.command("alter", "later", "--key", "note")
         change(self.broker.port, "PUT", "streams/declared", None, {"schema": schema, "storage_profile": "local", "initialization": "create_if_absent", "key": ["note"]})
         view = request(self.broker.port, "GET", "streams/declared")
         self.assertEqual(view["definition"]["key"], ["note"])
