@@ -238,6 +238,7 @@ impl WriterThread {
     fn run(mut self) {
         let mut stopping = false;
         loop {
+            self.process.load.begin_step();
             let first = if stopping || self.has_deferred_jobs() { self.try_next() } else { self.wait() };
             if first.is_none() && !self.has_deferred_jobs() {
                 break;
@@ -272,6 +273,7 @@ impl WriterThread {
     /// Blocks for the next job. Idle time is used for WAL preallocation, eviction and checkpoints.
     fn wait(&mut self) -> Option<WriterJobOrStop> {
         loop {
+            self.process.load.begin_step();
             if let Some(next) = self.try_next() {
                 return Some(next);
             }
@@ -280,6 +282,7 @@ impl WriterThread {
                 continue;
             }
             self.shared_core.set_writer_idle();
+            self.process.load.set_idle();
             let idle_delay = self.evictions.idle_delay();
             let command = match self.waiter.receive(
                 &self.queue,
@@ -289,6 +292,7 @@ impl WriterThread {
                 Ok(command) => command,
                 Err(RecvTimeoutError::Disconnected) => return None,
                 Err(RecvTimeoutError::Timeout) if idle_delay.is_some() => {
+                    self.process.load.begin_step();
                     self.evict();
                     continue;
                 }
@@ -298,6 +302,7 @@ impl WriterThread {
                 }
             };
             self.shared_core.set_writer_busy();
+            self.process.load.begin_step();
             if let Some(next) = self.unpack(command) {
                 return Some(next);
             }
@@ -459,11 +464,7 @@ impl WriterThread {
         let committed = if self.checkpointer.has_sync_failed() {
             Err(CommitFailure::NotStored(SYNC_FAILED_MESSAGE.to_owned()))
         } else {
-            let began_us = now_us();
-            self.process.load.commit_began_us.store(began_us, Relaxed);
-            let committed = self.store.commit(&plan, &self.streams, began_us);
-            self.process.load.commit_began_us.store(0, Relaxed);
-            committed
+            self.store.commit(&plan, &self.streams, now_us())
         };
         let elapsed = started.elapsed();
         self.release_queue_credit(credits);

@@ -41,8 +41,8 @@ pub struct ProcessState {
 /// The load of the journal, by which publishers, replays and administrative operations are throttled.
 #[derive(Default)]
 pub struct JournalLoad {
-    /// Time at which the running commit began, in microseconds; 0 between commits.
-    pub commit_began_us: AtomicI64,
+    /// Time at which the writer began its current step, in microseconds; 0 while it waits for work.
+    step_began_us: AtomicI64,
     /// Transactions committed.
     pub commits_total: AtomicU64,
     /// Bytes of rows currently queued for commit, across all streams.
@@ -55,11 +55,21 @@ pub struct JournalLoad {
 }
 
 impl JournalLoad {
-    /// Whether the running commit has taken so long that the disk or the replication log must be hanging.
+    /// Records that the writer begins a commit or another step of its work.
+    pub fn begin_step(&self) {
+        self.step_began_us.store(now_us(), Relaxed);
+    }
+
+    /// Records that the writer waits for work.
+    pub fn set_idle(&self) {
+        self.step_began_us.store(0, Relaxed);
+    }
+
+    /// Whether the writer's step has taken so long that the disk or the replication log must be hanging.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
         const STALL_US: i64 = 5_000_000;
-        let began_us = self.commit_began_us.load(Relaxed);
+        let began_us = self.step_began_us.load(Relaxed);
         began_us != 0 && now_us() - began_us > STALL_US
     }
 }
