@@ -55,7 +55,7 @@ class WithoutSignal(RevocationCase):
         self.addCleanup(writer.close)
         writer.write(request("GET", "/v1/streams/r/entries", bearer(key) | {"Accept": "text/event-stream"}))
         await with_timeout(events.readuntil(b": follows"))
-        poll = asyncio.create_task(http(self.port, "GET", "/v1/streams/r/entries?after=head&wait=60", headers=bearer(key)))
+        poll = asyncio.create_task(http(self.port, "GET", "/v1/streams/r/entries?after=head&wait=30", headers=bearer(key)))
         await asyncio.sleep(0.5)
         tool("keys", "revoke", key, "--file", self.keys)
         async with asyncio.timeout(12):

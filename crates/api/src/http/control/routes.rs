@@ -21,7 +21,7 @@ use super::request::{idempotency_key, joined_header, json_body, parse_list_param
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::content_encoding::with_accept_identity;
-use crate::http::response::{error_envelope, json, method_not_allowed, with_challenge, with_header};
+use crate::http::response::{error_envelope_with_message, json, method_not_allowed, with_challenge, with_header};
 
 /// Path prefix of all control API routes.
 pub(crate) const CONTROL_API_PREFIX: &str = "/control/v1";
@@ -362,7 +362,7 @@ async fn respond(work: impl Future<Output = Result<Response<Body>, ControlApiErr
 /// Converts a control API error into its JSON response.
 fn error_response(error: ControlApiError) -> Response<Body> {
     let status = StatusCode::from_u16(super::status::status_of(error)).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let response = error_envelope(status, error.code());
+    let response = error_envelope_with_message(status, error.code(), &error.to_string());
     match error {
         ControlApiError::AuthenticationRequired => with_challenge(response),
         ControlApiError::IdentityEncodingRequired => with_accept_identity(response),
