@@ -377,7 +377,7 @@ fn failure_indexes_account_for_schema_violations() {
     // Of eight entries, 0, 3 and 4 violate the schema, and 2 and 7 fail the validator.
     let rows = rows(&["{\"a\":1}", "{\"a\":2}", "{\"a\":1}", "{\"a\":1}", "{\"a\":2}"]);
     let invalid = [0, 3, 4].map(|index| (index, "no".to_owned())).to_vec();
-    let details = validator.merge_failures(&rows, invalid, later).details.expect("details");
+    let details = validator.merge_failures(&rows, None, invalid, later).details.expect("details");
     let indexes: Vec<u64> =
         details["failures"].as_array().expect("a list").iter().filter_map(|one| one["index"].as_u64()).collect();
     assert_eq!((indexes, &details["truncated"]), (vec![0, 2, 3, 4, 7], &serde_json::Value::Bool(false)));

@@ -82,8 +82,10 @@ mod tests {
 
     #[test]
     fn failures_are_reported_by_line() {
-        assert_eq!(check_ndjson_rows("entry.n > 0", b"{\"n\":1}\n{\"n\":2}"), Ok(()));
-        let error = check_ndjson_rows("entry.n > 0", b"{\"n\":1}\n[{\"n\":1}]\n{\"n\":0}\n{\"n\":3}\n").unwrap_err();
+        assert_eq!(check_ndjson_rows("entry.n > 0", b"{\"n\":1}\n{\"n\":2}", &Schema::any_object()), Ok(()));
+        let error =
+            check_ndjson_rows("entry.n > 0", b"{\"n\":1}\n[{\"n\":1}]\n{\"n\":0}\n{\"n\":3}\n", &Schema::any_object())
+                .unwrap_err();
         let details = error.details.unwrap();
         let lines: Vec<_> = details["failures"].as_array().unwrap().iter().map(|it| it["index"].as_u64()).collect();
         assert_eq!((error.kind, lines), (ErrorKind::Unprocessable, vec![Some(1), Some(2)]));
