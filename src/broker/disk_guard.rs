@@ -115,7 +115,7 @@ impl SpaceCharges {
     fn update(&mut self, streams: &[Arc<SharedStreamState>], headroom: u64, low_bytes: u64) -> bool {
         self.peak_bytes = self.peak_bytes.max(headroom).min(low_bytes);
         let account = |stream: &Arc<SharedStreamState>| {
-            let committed_bytes = stream.metrics.frame_bytes_total.load(Relaxed);
+            let committed_bytes = stream.frame_bytes_total.load(Relaxed);
             let before = self.accounts.get(&stream.generation);
             let (charged_to, charge) = before.map_or((0, 0.0), |it| (it.committed_bytes, it.charge_bytes));
             SpaceAccount { committed_bytes, charge_bytes: charge + committed_bytes.saturating_sub(charged_to) as f64 }
@@ -176,7 +176,7 @@ mod tests {
         /// Commits `bytes` to the streams, samples `headroom`, and returns which streams are refused.
         fn sample(&mut self, bytes: [u64; 2], headroom: u64) -> [bool; 2] {
             for (stream, bytes) in self.streams.iter().zip(bytes) {
-                stream.metrics.frame_bytes_total.fetch_add(bytes, Relaxed);
+                stream.frame_bytes_total.fetch_add(bytes, Relaxed);
             }
             let is_refusing = self.charges.update(&self.streams, headroom, LOW);
             let refused = self.streams.each_ref().map(|stream| stream.status.get().is_refused_for_space);

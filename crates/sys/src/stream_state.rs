@@ -65,6 +65,8 @@ pub struct SharedStreamState {
     pub last_send_after_us: AtomicI64,
     /// Timestamp of the newest row that was stored before the stream started being served; 0 if unknown.
     stored_row_us: AtomicI64,
+    /// Bytes of row frames built by this process.
+    pub frame_bytes_total: AtomicU64,
     /// Rows currently queued for commit.
     pub queued_rows: AtomicI64,
     /// Inputs for computing subscriber lag, and its recent samples.
@@ -97,6 +99,7 @@ impl SharedStreamState {
             last_send_us: AtomicI64::new(0),
             last_send_after_us: AtomicI64::new(0),
             stored_row_us: AtomicI64::new(0),
+            frame_bytes_total: AtomicU64::new(0),
             queued_rows: AtomicI64::new(0),
             lag: SubscriberLagState::default(),
             lake: TableProgress::default(),

@@ -51,8 +51,6 @@ pub struct RelayCounters {
 pub struct StreamCounters {
     /// Rows committed by this process, or fanned out for a live-only stream.
     pub rows_total: AtomicU64,
-    /// Bytes of row frames built by this process.
-    pub frame_bytes_total: AtomicU64,
     /// Publish frames answered with `bad_frame` or `rejected`.
     pub refused_frames_total: AtomicU64,
     /// Largest subscriber lag in frames since the console last sampled it. Shards raise it with `fetch_max`; the

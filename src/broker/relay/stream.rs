@@ -172,7 +172,7 @@ impl RelayedStream {
         let Some(last) = rows.count().checked_sub(1) else { return };
         let (shared, ts_us) = (&self.served.shared, timestamp_of_frame(rows.frame(last)));
         shared.metrics.rows_total.fetch_add(rows.count() as u64, Relaxed);
-        shared.metrics.frame_bytes_total.fetch_add(rows.frames.len() as u64, Relaxed);
+        shared.frame_bytes_total.fetch_add(rows.frames.len() as u64, Relaxed);
         shared.last_send_us.store(ts_us, Relaxed);
         shared.last_send_after_us.store(shared.started.1.elapsed().as_micros() as i64, Relaxed);
         if let Some(link) = &shared.upstream {

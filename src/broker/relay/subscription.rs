@@ -186,9 +186,9 @@ impl UpstreamSubscription {
         self.link.record_contact(connection.progress.silence_us);
         stream.server.store(connection.server, Relaxed);
         self.next_server = connection.server + 1;
-        let (mut rows, mut rows_at_report) = (EncodedFrameBatch::default(), 0);
+        let (mut rows, mut bytes_at_report) = (EncodedFrameBatch::default(), 0);
         let error = loop {
-            let received = self.receive(stream, &mut connection, &mut rows, &mut rows_at_report).await;
+            let received = self.receive(stream, &mut connection, &mut rows, &mut bytes_at_report).await;
             stream.append(&self.node, &mut rows);
             rows.frames.shrink_to(2 * MAX_BLOCK_BYTES);
             if let Some(floor) = connection.progress.retention_floor {
@@ -218,14 +218,14 @@ impl UpstreamSubscription {
         }
     }
 
-    /// Waits for a message, and adds the rows that have arrived to `rows`. `rows_at_report` is the number of rows that
+    /// Waits for a message, and adds the rows that have arrived to `rows`. `bytes_at_report` is the number of rows that
     /// the stream had received at the last progress message.
     async fn receive(
         &self,
         stream: &RelayedStream,
         connection: &mut UpstreamConnection,
         rows: &mut EncodedFrameBatch,
-        rows_at_report: &mut u64,
+        bytes_at_report: &mut u64,
     ) -> Result<(), UpstreamError> {
         let (mut message, mut next) = (connection.next().await?, stream.frontier());
         loop {
@@ -233,8 +233,8 @@ impl UpstreamSubscription {
                 SubscriberMessage::Row(row) => row,
                 SubscriberMessage::Progress(progress) => {
                     self.link.record_contact(progress.silence_us);
-                    let total = stream.served.shared.metrics.rows_total.load(Relaxed) + rows.count() as u64;
-                    if std::mem::replace(rows_at_report, total) == total && progress.rows_end <= next {
+                    let total = stream.served.shared.frame_bytes_total.load(Relaxed) + rows.frames.len() as u64;
+                    if std::mem::replace(bytes_at_report, total) == total && progress.rows_end <= next {
                         self.link.row_delay_us.store(0, Relaxed);
                     }
                     return Ok(());

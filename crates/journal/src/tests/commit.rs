@@ -97,7 +97,7 @@ fn frames_without_subscribers_are_counted_but_not_encoded() {
         assert_eq!((*rows, *last_ts_us, block.end_offset), (2, 100, Some(3)));
         blocks.push((block.count(), block.frames.len()));
     }
-    let counted = |stream: u32| rig.shared[stream as usize - 1].metrics.frame_bytes_total.load(Relaxed);
+    let counted = |stream: u32| rig.shared[stream as usize - 1].frame_bytes_total.load(Relaxed);
     assert_eq!(blocks, [(2, counted(1) as usize), (0, 0)]);
     assert_eq!(counted(1), counted(UNSUBSCRIBED_STREAM));
     rig.stop();

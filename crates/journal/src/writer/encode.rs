@@ -25,7 +25,7 @@ impl WriterStreamState {
             shared.last_send_us.store(last_ts_us, Relaxed);
             shared.end_offset.store(self.end.durable(), Release);
             shared.metrics.rows_total.fetch_add(u64::from(count), Relaxed);
-            shared.metrics.frame_bytes_total.fetch_add(frame_bytes, Relaxed);
+            shared.frame_bytes_total.fetch_add(frame_bytes, Relaxed);
             shared.last_send_after_us.store(shared.started.1.elapsed().as_micros() as i64, Relaxed);
         }
         (self.id, Arc::new(block), count, last_ts_us)

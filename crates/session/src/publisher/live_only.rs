@@ -30,7 +30,7 @@ impl PubSubSessionHandler {
         let ts_us = live.ts_us.max(shared.last_send_us.load(Relaxed));
         let block = build_block(None, &[(count, ts_us)], live.rows.iter(), live.rows.body.len());
         shared.metrics.rows_total.fetch_add(u64::from(count), Relaxed);
-        shared.metrics.frame_bytes_total.fetch_add(block.frames.len() as u64, Relaxed);
+        shared.frame_bytes_total.fetch_add(block.frames.len() as u64, Relaxed);
         shared.last_send_us.store(ts_us, Relaxed);
         shared.last_send_after_us.store(shared.started.1.elapsed().as_micros() as i64, Relaxed);
         let block = Arc::new(block);

@@ -109,7 +109,7 @@ fn streams(
     let mut before = std::mem::take(previous);
     let mut described = Vec::with_capacity(present.len());
     for stream in &present {
-        let totals = [stream.metrics.rows_total.load(Relaxed), stream.metrics.frame_bytes_total.load(Relaxed)];
+        let totals = [stream.metrics.rows_total.load(Relaxed), stream.frame_bytes_total.load(Relaxed)];
         // Rates are computed from the previous telemetry sample, so they are 0 for a new stream and for a reopened
         // stream whose counters were reset.
         let mut previous_totals = before.remove(&stream.name).unwrap_or(totals);

@@ -481,7 +481,7 @@ const STREAM_COUNTERS: [PrometheusMetricDescriptor<SharedStreamState, AtomicU64>
         &stream.metrics.rows_total
     }),
     ("streamcast_stream_frame_bytes_total", "Bytes of row frames encoded for the stream.", |stream| {
-        &stream.metrics.frame_bytes_total
+        &stream.frame_bytes_total
     }),
     ("streamcast_stream_refused_frames_total", "Publish frames answered with bad_frame or rejected.", |stream| {
         &stream.metrics.refused_frames_total

@@ -44,7 +44,7 @@ pub(crate) struct SealedFileSummary {
 
 /// Returns the approximate frame bytes of the stream's unsealed rows.
 fn unsealed_bytes(stream: &StreamMaintenanceState) -> i64 {
-    stream.shared.metrics.frame_bytes_total.load(Relaxed) as i64 - stream.sealed_frame_bytes.load(Relaxed)
+    stream.shared.frame_bytes_total.load(Relaxed) as i64 - stream.sealed_frame_bytes.load(Relaxed)
 }
 
 /// Returns a stream's seal backlog: its unsealed bytes minus the size of one full Parquet file, negative if there are
@@ -74,7 +74,7 @@ pub(crate) fn measure_unsealed(
     } else {
         (0, 0)
     };
-    let counted = stream.shared.metrics.frame_bytes_total.load(Relaxed) as i64;
+    let counted = stream.shared.frame_bytes_total.load(Relaxed) as i64;
     stream.sealed_frame_bytes.store(counted - bytes - rows * FRAME_OVERHEAD_BYTES, Relaxed);
     Ok(())
 }
@@ -234,7 +234,7 @@ fn seal(
     let guard = stream.seal_lock.lock().unwrap_or_else(PoisonError::into_inner);
     // Read the stream's byte counter before reading the journal, so that every row it counts is already committed and
     // visible to this seal.
-    let counted_bytes = stream.shared.metrics.frame_bytes_total.load(Relaxed) as i64;
+    let counted_bytes = stream.shared.frame_bytes_total.load(Relaxed) as i64;
     if let Err(error) = delete_failed_seals(context, stream, &guard) {
         tracing::warn!(
             stream = stream.name,

@@ -149,7 +149,7 @@ fn backlog_excludes_other_streams_with_failing_seals() {
     add_second_stream(&mut env, None);
     let (context, streams) = (env.lake.context(), ["t", "u"].map(|name| env.lake.stream_state(name)));
     let is_overdue = || streams.each_ref().map(|sealed| sealing::backlog_bytes(&context, sealed) > 0);
-    streams[0].shared.metrics.frame_bytes_total.fetch_add(2 << 30, Relaxed);
+    streams[0].shared.frame_bytes_total.fetch_add(2 << 30, Relaxed);
     assert_eq!(is_overdue(), [true, true]);
     streams[0].shared.lake.record_failure(tasks::SEAL_TASK, "its volume is unmounted".to_owned());
     assert_eq!(is_overdue(), [true, false], "its own next seal has to catch up");

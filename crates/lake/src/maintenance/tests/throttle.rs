@@ -15,13 +15,13 @@ fn seal_is_unthrottled_only_above_backlog_threshold() {
     let priorities =
         || [false, true].map(|awaited| sealing::seal_priority(sealing::backlog_bytes(&context, &stream), awaited));
     assert_eq!(priorities(), [ThrottlePriority::Low, ThrottlePriority::Normal]);
-    stream.shared.metrics.frame_bytes_total.fetch_add(2 << 30, Relaxed);
+    stream.shared.frame_bytes_total.fetch_add(2 << 30, Relaxed);
     assert_eq!(priorities(), [ThrottlePriority::Unthrottled; 2]);
-    stream.shared.metrics.frame_bytes_total.fetch_sub(2 << 30, Relaxed);
+    stream.shared.frame_bytes_total.fetch_sub(2 << 30, Relaxed);
     assert_eq!(priorities(), [ThrottlePriority::Low, ThrottlePriority::Normal]);
     drop(env);
     let env = fixture_with(dir.path(), &[], None, false, MaintenanceSettings { maintain: false, ..settings() });
-    env.lake.stream_state("t").shared.metrics.frame_bytes_total.fetch_add(2 << 30, Relaxed);
+    env.lake.stream_state("t").shared.frame_bytes_total.fetch_add(2 << 30, Relaxed);
     assert!(
         sealing::backlog_bytes(&env.lake.context(), &env.lake.stream_state("t")) < 0,
         "unmaintained streams are not backlog"
@@ -29,7 +29,7 @@ fn seal_is_unthrottled_only_above_backlog_threshold() {
     drop(env);
     let env =
         fixture_with(dir.path(), &[], None, false, MaintenanceSettings { target_seal_bytes: 1 << 30, ..settings() });
-    env.lake.stream_state("t").shared.metrics.frame_bytes_total.fetch_add(5 << 28, Relaxed);
+    env.lake.stream_state("t").shared.frame_bytes_total.fetch_add(5 << 28, Relaxed);
     assert!(
         sealing::backlog_bytes(&env.lake.context(), &env.lake.stream_state("t")) < 0,
         "less than a full file is not backlog"
