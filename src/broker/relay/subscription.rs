@@ -218,7 +218,7 @@ impl UpstreamSubscription {
         }
     }
 
-    /// Waits for a message, and adds the rows that have arrived to `rows`. `bytes_at_report` is the number of rows that
+    /// Waits for a message, and adds the rows that have arrived to `rows`. `bytes_at_report` is the size of the rows that
     /// the stream had received at the last progress message.
     async fn receive(
         &self,
