@@ -73,7 +73,7 @@ class DifferentialTests(SharedBucketMixin, unittest.TestCase):
         broker.output("create", "trades", "--schema", schema, "--published", self.location)
         self.publish(700)
         self.erase()
-        broker.output("migrate", "trades", "--schema", broker.schema_file(generated.AFTER_MIGRATION, generated.REQUIRED), "--sort-by", "symbol")
+        broker.output("migrate", "trades", "--yes", "--schema", broker.schema_file(generated.AFTER_MIGRATION, generated.REQUIRED), "--sort-by", "symbol")
         self.is_migrated = True
         self.publish(1300)
         everywhere = {("trades", "bucket"), ("trades-v2", "bucket"), ("trades-v2", "local"), "journal"}

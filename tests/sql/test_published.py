@@ -35,7 +35,7 @@ def test_all_logs_are_read_or_the_query_fails(is_external, tmp_path):
         until(lambda: query(broker, prefix, "SELECT * FROM m").returncode == 0, "the metadata was not published")
         assert rows(broker, prefix, "SELECT count(*) FROM m") == [[0]]
         broker.insert([{"id": each} for each in range(3)], "m")
-        broker.output("migrate", "m", "--schema", broker.schema_file({"id": {"type": "integer"}, "added": {"type": "string"}}, ["id", "added"]))
+        broker.output("migrate", "m", "--yes", "--schema", broker.schema_file({"id": {"type": "integer"}, "added": {"type": "string"}}, ["id", "added"]))
         broker.insert([{"id": 3, "added": "x"}], "m")
         broker.erase({"id": 1}, "m")
         broker.output("flush", "m")
