@@ -33,7 +33,7 @@ pub(crate) enum CliError {
     #[diagnostic(code(invalid_option))]
     BinaryToTerminal,
 
-    #[error("cannot tell the format from the name {}", .0.display())]
+    #[error("cannot infer the output format from the file name {}", .0.display())]
     #[diagnostic(
         code(output_format_unknown),
         help("Pass --format, or use one of the extensions csv, ndjson, json, arrow, parquet and txt.")

@@ -1,4 +1,4 @@
-//! How far maintenance has taken a stream's rows towards its Iceberg table.
+//! The progress of sealing, publishing and evicting a stream's rows.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::Relaxed;

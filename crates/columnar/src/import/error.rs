@@ -1,4 +1,4 @@
-//! Why an input is rejected as a whole.
+//! Errors that reject a whole input file, rather than one row.
 
 /// The reason that an input file of a bulk load is rejected as a whole.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]

@@ -106,7 +106,7 @@ pub enum BackupError {
     DeclarationRefused {
         /// Name of the stream.
         stream: String,
-        /// Why the declaration would have no effect.
+        /// Reason that the restored declaration would have no effect.
         reason: &'static str,
     },
     /// The caller stopped the backup.

@@ -59,7 +59,7 @@ pub struct BackupStreamSummary {
 pub struct OmittedStream {
     /// Name of the stream.
     pub stream: String,
-    /// Why the copy failed, in one line.
+    /// One-line message of the error that prevented the copy.
     pub reason: String,
 }
 

@@ -39,7 +39,7 @@ impl MetadataStore {
     }
 }
 
-/// Where the tables and the ownership record of a stream are, in relation to a data root.
+/// The locations of a stream's tables and ownership record, relative to a data root.
 pub trait TableLocations {
     /// Whether the metadata names `root` as the stream's writer. The writer may have taken over tables inside another
     /// data root.

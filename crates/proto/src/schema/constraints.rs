@@ -24,7 +24,7 @@ use crate::value::ExactDecimal;
 /// such a value in `format`.
 pub(super) const TEXT_FORMAT_KEYWORD: &str = "textFormat";
 
-/// What a limit applies to.
+/// The quantity that a minimum or maximum constrains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Measure {
     Value,

@@ -1,8 +1,8 @@
 //! Failed streams: those that are out of service because their storage cannot be used.
 //!
 //! A stream fails if it cannot be opened, at startup or later, or if its directory hangs while it is served. Its name
-//! stays reserved, so clients are told to retry. A supervisor thread finds hung directories
-//! and reopens failed streams.
+//! stays reserved, so clients get a retryable error. A supervisor thread detects hung directories and reopens
+//! failed streams.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -124,7 +124,7 @@ impl StreamManager {
     }
 
     /// Stops serving a stream, runs `work`, and serves the stream again, whatever the outcome. Its clients are closed
-    /// with 1001, and are told to retry until then. The caller holds the name lock.
+    /// with 1001, and get a retryable error until then. The caller holds the name lock.
     ///
     /// # Errors
     /// The first error of stopping the stream, of `work`, or of serving the stream again.

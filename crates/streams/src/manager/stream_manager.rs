@@ -56,7 +56,7 @@ pub struct NewStreamValidator {
     pub on_recorded: Box<dyn FnOnce(u32) + Send>,
 }
 
-/// What the streams need to know of the replication log.
+/// The state of the replication log on which stream operations depend.
 pub trait ReplicationProgress: Send + Sync {
     /// Whether commits are acknowledged before they reach the log.
     fn is_async(&self) -> bool;

@@ -16,7 +16,7 @@ use crate::manager::cleanup;
 use crate::manager::probe::{OPEN_PROBE_TIMEOUT, check_responsive};
 use crate::{StreamRegistryRecord, StreamService};
 
-/// How far a deletion goes.
+/// The treatment of declared streams and unverifiable tables in a deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeleteMode {
     /// Also deletes a control API declaration, and a stream whose tables cannot be checked, with a warning.

@@ -1,5 +1,5 @@
 //! Identifies the operator of a broker without a policy: a program of the broker's own user or of root that is
-//! connected directly. Nobody else may manage such a broker.
+//! connected directly. All other callers are denied the management operations.
 
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;

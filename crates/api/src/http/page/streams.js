@@ -13,7 +13,7 @@ function describeProblem({ state, error }) {
   return state === "failed" ? `is out of service: ${error ?? "see the broker's log output"}` : "";
 }
 
-/** The age of a sampled stream's last row. Only a durable stream can tell that it never had one. */
+/** Formats the age of a sampled stream's last row. Only for a durable stream is it known that it never had a row. */
 function lastRowText({ last_send_age_s: age = null, end_offset }) {
   if (age !== null) return formatAge(age);
   return end_offset === 1 ? "never" : "–";

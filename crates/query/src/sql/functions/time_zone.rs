@@ -75,7 +75,8 @@ impl ScalarUDFImpl for AtTimeZone {
     }
 }
 
-/// How far each timestamp lies after its counterpart in the tables, in `unit`. `None` if all are in the tables.
+/// Returns the distance in `unit` from each timestamp back to its equivalent within the range of the time zone tables,
+/// or `None` if all timestamps are in that range.
 fn distances_to_table(times: &dyn Array, unit: TimeUnit) -> Result<Option<Int64Array>> {
     let per_second = (nanos_per(TimeUnit::Second) / nanos_per(unit)) as i64;
     let times = cast(times, &DataType::Int64)?;
