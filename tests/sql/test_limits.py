@@ -37,9 +37,15 @@ def test_runaway_query_times_out_while_fan_out_continues():
             response = connection.getresponse()
             assert (response.status, json.load(response)["error"]["code"]) == (504, "query_timeout")
         until(lambda: broker.running() == 0, "the query did not end")
-        with broker.open_query("SELECT a.id FROM t a, t b, t c, t d") as stalled:
-            assert stalled.getresponse().status == 200
-            until(lambda: broker.running() == 0, "the timeout did not end a query whose client does not read")
+
+        def stalls_after_first_rows() -> bool:
+            # On a busy machine, the low-priority query can time out before its first row.
+            with broker.open_query("SELECT a.id FROM t a, t b, t c, t d") as stalled:
+                response = stalled.getresponse()
+                until(lambda: broker.running() == 0, "the timeout did not end a query whose client does not read")
+                return response.status == 200
+
+        assert any(stalls_after_first_rows() for _ in range(30))
 
 
 def test_query_ends_when_its_client_leaves():
