@@ -53,5 +53,6 @@ pub use streamcast_config::{
     S3AccessConfig, SlowSubscriberPolicy, StatsEndpoint, StorageProfile, StreamCompletenessCheckConfig, StreamConfig,
     StreamLimitsConfig, StreamRegistryConfig, TableMaintenanceConfig, TlsFilesConfig,
 };
+pub use streamcast_proto::ColumnRolesUpdate;
 pub use streamcast_streams::{AdminError, AdminErrorKind, ServiceError};
 pub use streamcast_sys::AccountingAllocator;

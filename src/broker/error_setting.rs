@@ -58,7 +58,7 @@ fn key_of_stream_error(error: &ServiceError, config: &BrokerConfig) -> Option<Co
         ServiceError::Lake(MetadataError::PathOccupied { stream, .. }) => ConfigKey::stream(stream, "name"),
         ServiceError::Journal(JournalError::DeclarationMismatch { name, field, .. }) => ConfigKey::stream(name, field),
         ServiceError::Schema { name, .. } | ServiceError::Table { name, .. } => ConfigKey::stream(name, "schema"),
-        ServiceError::InvalidKey { name, .. } => ConfigKey::stream(name, "key"),
+        ServiceError::InvalidColumnRole { name, source } => ConfigKey::stream(name, source.setting()),
         ServiceError::HasLog { name } => ConfigKey::stream(name, "durable"),
         ServiceError::ReservedName { name } => ConfigKey::stream(name, "name"),
         _ => return None,

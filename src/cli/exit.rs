@@ -120,7 +120,7 @@ impl CliExitCode {
                 ServiceError::Setting(_)
                 | ServiceError::Schema { .. }
                 | ServiceError::Table { .. }
-                | ServiceError::InvalidKey { .. }
+                | ServiceError::InvalidColumnRole { .. }
                 | ServiceError::DuplicateStream { .. }
                 | ServiceError::ReservedName { .. }
                 | ServiceError::Lake(MetadataError::InvalidDataRoot { .. } | MetadataError::InvalidPrefix { .. }),

@@ -8,7 +8,7 @@ const SECOND_US: i64 = 1_000_000;
 const DAY_S: i64 = 86_400;
 
 /// Formats microseconds in the syntax of `--max-age`, using the largest unit that divides them exactly.
-fn format_duration(us: i64) -> String {
+pub(crate) fn format_duration(us: i64) -> String {
     const UNITS: [(&str, i64); 5] =
         [("d", DAY_S * SECOND_US), ("h", 3_600 * SECOND_US), ("min", 60 * SECOND_US), ("s", SECOND_US), ("ms", 1_000)];
     match UNITS.iter().find(|(_, unit)| us % unit == 0) {

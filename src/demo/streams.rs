@@ -37,10 +37,7 @@ pub(crate) fn config(options: &DemoOptions, root: PathBuf) -> BrokerConfig {
             publish_every: PUBLISH_EVERY,
             ..TableMaintenanceConfig::default()
         },
-        streams: vec![
-            StreamConfig { key: Some(vec!["symbol".to_owned()]), ..stream(TRADES, trades_schema(), true) },
-            stream(HOST, host_schema(), false),
-        ],
+        streams: vec![stream(TRADES, trades_schema(), true).with_key(&["symbol"]), stream(HOST, host_schema(), false)],
         ..BrokerConfig::default()
     }
 }

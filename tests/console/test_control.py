@@ -254,7 +254,7 @@ class Control(BrokerPage):
             for _ in range(14):
                 page.keyboard.press("Tab")
             expect(page.get_by_role("button", name="Add column")).to_be_focused()
-            for wanted in ["schema", "sort", "key", "once", "declare", "profile", "serve", "button"]:
+            for wanted in ["schema", "sort", "key", "time", "unique", "once", "declare", "profile", "serve", "button"]:
                 page.keyboard.press("Tab")
                 expect(page.locator(f"#create-{wanted}")).to_be_focused()
                 if wanted == "declare":

@@ -49,7 +49,7 @@ pub use setting::{ConfigFile, ConfigKey, ConfigValueError};
 pub use streamcast_auth::{Quota, QuotaConfig, QuotaLimits};
 pub use streamcast_shards::IoBackend;
 pub use streamcast_sys::CpuAffinityOptions;
-pub use units::{Limit, format_size, parse_max_age, parse_max_bytes, retention_update};
+pub use units::{Limit, format_size, parse_duration_us, parse_max_age, parse_max_bytes, retention_update};
 pub use validate::EXAMPLE_CONFIG;
 pub use validate::load_schema;
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use streamcast_auth::QuotaConfig;
-use streamcast_proto::RetentionUpdate;
+use streamcast_proto::{ColumnRolesUpdate, RetentionUpdate};
 use streamcast_shards::IoBackend;
 use streamcast_sys::CpuAffinityOptions;
 
@@ -17,6 +17,7 @@ use super::query::QueryConfig;
 use super::registry::StreamRegistryConfig;
 use super::relay::RelayConfig;
 use super::replication::ReplicationConfig;
+use super::units::saturating_micros;
 
 /// Complete configuration of a broker. The default listens on loopback and declares no streams.
 #[derive(Debug, Clone, PartialEq)]
@@ -254,8 +255,8 @@ pub struct StreamConfig {
     pub group_commit: bool,
     /// Sort columns of the stream's tables. They are distinct columns of the schema.
     pub sort_by: Vec<String>,
-    /// Key columns for `snapshot=latest`, stored whenever the stream is started; `None` keeps the stored ones.
-    pub key: Option<Vec<String>>,
+    /// The key, event-time column and unique columns that are stored whenever the stream is started.
+    pub roles: ColumnRolesUpdate,
     /// Whether the broker migrates the stream at startup if its stored schema or sort order differs.
     pub migrate: bool,
     /// Maximum number of rows behind the stream's end from which a subscriber may start a replay. `None` is unbounded;
@@ -300,7 +301,7 @@ impl StreamConfig {
             exactly_once: None,
             group_commit: true,
             sort_by: Vec::new(),
-            key: None,
+            roles: ColumnRolesUpdate::default(),
             migrate: false,
             max_replay: Some(100_000),
             slow: SlowSubscriberPolicy::default(),
@@ -310,6 +311,28 @@ impl StreamConfig {
             retention: RetentionUpdate::default(),
             lake: None,
         }
+    }
+
+    /// Sets the key: the columns by which snapshots group rows.
+    #[must_use]
+    pub fn with_key(mut self, columns: &[&str]) -> Self {
+        self.roles.key = Some(columns.iter().map(ToString::to_string).collect());
+        self
+    }
+
+    /// Sets the event-time column, by which snapshots and time ranges select rows.
+    #[must_use]
+    pub fn with_time(mut self, column: &str) -> Self {
+        self.roles.time = Some(Some(column.to_owned()));
+        self
+    }
+
+    /// Drops each row that equals, in `columns`, a row that was stored within `window`.
+    #[must_use]
+    pub fn with_unique(mut self, columns: &[&str], window: Duration) -> Self {
+        self.roles.unique = Some(columns.iter().map(ToString::to_string).collect());
+        self.roles.unique_window_us = Some(saturating_micros(window));
+        self
     }
 
     /// A stream whose rows are stored, and can be replayed from its published table too. Without

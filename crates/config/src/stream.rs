@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
-use streamcast_proto::{Schema, TypeErasedDiagnostic, check_durable_name, resolve_stream_key};
+use streamcast_proto::{ColumnRoles, ColumnRolesUpdate, Schema, TypeErasedDiagnostic, check_durable_name};
 use toml::de::DeValue;
 use toml::{Spanned, Value};
 
@@ -16,8 +16,10 @@ use super::lake::{TableMaintenanceTomlSection, resolve_location};
 use super::model::{BrokerConfig, SlowSubscriberPolicy, StreamConfig, StreamLimitsConfig};
 use super::problem::{ConfigErrorKind, abbreviate};
 use super::schema::{object_from_toml, parse_json, parse_json_file};
-use super::units::{Limit, retention_update};
-use super::values::{BoundedBytes, BoundedInt, SpannedTomlTable, TomlTable, convert_value, keyword, read_section};
+use super::units::{Limit, retention_update, saturating_micros};
+use super::values::{
+    BoundedBytes, BoundedInt, BoundedSeconds, SpannedTomlTable, TomlTable, convert_value, keyword, read_section,
+};
 
 /// Maximum length of a stream name, in bytes. Names of durable streams have stricter rules.
 const MAX_NAME_BYTES: usize = 255;
@@ -38,6 +40,9 @@ pub(super) struct StreamTomlSection {
     group_commit: Option<bool>,
     sort_by: Option<Spanned<Vec<Spanned<String>>>>,
     key: Option<Spanned<Vec<String>>>,
+    time: Option<Spanned<String>>,
+    unique: Option<Spanned<Vec<String>>>,
+    unique_window: Option<Spanned<BoundedSeconds<1, 366>>>,
     migrate: Option<Spanned<bool>>,
     max_replay: Option<MaxReplayRowsSetting>,
     slow: Option<Spanned<SlowSubscriberSetting>>,
@@ -57,14 +62,12 @@ impl StreamTomlSection {
         broker: &BrokerConfig,
     ) -> Result<StreamConfig, ConfigError> {
         let declared = self.read_schema(document)?;
-        let has_key = self.key.as_ref().is_some_and(|key| !key.get_ref().is_empty());
-        let durable = self.durable.unwrap_or(declared.is_some() || has_key);
+        let roles = self.roles();
+        let durable = self.durable.unwrap_or(declared.is_some() || roles.initial() != ColumnRoles::default());
         self.check_name(document, durable)?;
         let schema = declared.as_ref().map(|declared| declared.compile(document, durable)).transpose()?;
         let sort_by = self.sort_columns(document, schema.as_ref())?;
-        if let Some(key) = &self.key {
-            document.check(key.span(), resolve_stream_key(key.get_ref(), schema.as_ref()))?;
-        }
+        self.check_roles(document, roles.initial(), schema.as_ref())?;
         if let Some((key, span)) = self.durable_only_key().filter(|_| !durable) {
             return Err(document.error(span, &ConfigErrorKind::NeedsDurable(key)));
         }
@@ -78,7 +81,7 @@ impl StreamTomlSection {
             exactly_once: self.exactly_once.map(Spanned::into_inner),
             group_commit: self.group_commit.unwrap_or(default.group_commit),
             sort_by,
-            key: self.key.map(Spanned::into_inner),
+            roles,
             migrate: self.migrate.map_or(default.migrate, Spanned::into_inner),
             max_replay: self.max_replay.map_or(default.max_replay, |rows| rows.0),
             slow: self.slow.map_or(default.slow, |slow| slow.into_inner().0),
@@ -89,6 +92,39 @@ impl StreamTomlSection {
             lake: read_section(self.lake, |lake, span| lake.resolve(document, span, &broker.lake))?,
             ..default
         })
+    }
+
+    fn roles(&self) -> ColumnRolesUpdate {
+        let time = self.time.clone().map(Spanned::into_inner);
+        ColumnRolesUpdate {
+            key: self.key.clone().map(Spanned::into_inner),
+            time: time.map(|column| (!column.is_empty()).then_some(column)),
+            unique: self.unique.clone().map(Spanned::into_inner),
+            unique_window_us: self.unique_window.as_ref().map(|window| saturating_micros(window.get_ref().get())),
+        }
+    }
+
+    fn check_roles(
+        &self,
+        document: &ParsedTomlConfig<'_>,
+        mut roles: ColumnRoles,
+        schema: Option<&Schema>,
+    ) -> Result<(), ConfigError> {
+        if schema.is_none() {
+            // The data root may have the schema, against which the broker checks these columns at startup.
+            roles.time = None;
+            if !std::mem::take(&mut roles.unique).is_empty() {
+                roles.unique_window_us = None;
+            }
+        }
+        let Err(error) = roles.check(schema) else { return Ok(()) };
+        let span = match error.setting() {
+            "key" => span_if(&self.key, |_| true),
+            "time" => span_if(&self.time, |_| true),
+            "unique" => span_if(&self.unique, |_| true),
+            _ => span_if(&self.unique_window, |_| true),
+        };
+        document.check(span.unwrap_or_else(|| self.name.span()), Err(error))
     }
 
     fn check_name(&self, document: &ParsedTomlConfig<'_>, durable: bool) -> Result<(), ConfigError> {
@@ -146,6 +182,8 @@ impl StreamTomlSection {
             ("`exactly_once`", span_if(&self.exactly_once, |enabled| *enabled)),
             ("`sort_by`", span_if(&self.sort_by, |columns| !columns.is_empty())),
             ("`key`", span_if(&self.key, |columns| !columns.is_empty())),
+            ("`time`", span_if(&self.time, |column| !column.is_empty())),
+            ("`unique`", span_if(&self.unique, |columns| !columns.is_empty())),
             ("`migrate`", span_if(&self.migrate, |enabled| *enabled)),
             ("`slow = \"replay\"`", span_if(&self.slow, |slow| slow.0 == SlowSubscriberPolicy::Replay)),
             ("`published`", span_if(&self.published, |_| true)),

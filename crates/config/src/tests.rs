@@ -106,7 +106,7 @@ fn every_key_is_parsed() {
     first.exactly_once = Some(true);
     first.group_commit = false;
     first.sort_by = vec!["a".into(), "z".into()];
-    first.key = Some(vec!["z".into()]);
+    first.roles.key = Some(vec!["z".into()]);
     first.max_replay = Some(0);
     first.slow = SlowSubscriberPolicy::Replay;
     first.limits = StreamLimitsConfig {
@@ -242,7 +242,10 @@ fn example_comments_show_the_defaults() {
     streams[1].limits.max_message_bytes = None;
     assert_eq!(streams[1].lake.take(), Some(TableMaintenanceConfig::default()));
     assert_eq!(streams[1].exactly_once.take(), Some(false));
-    assert_eq!(streams[1].key.take(), Some(vec!["id".to_owned()]));
+    let roles = std::mem::take(&mut streams[1].roles);
+    assert_eq!(roles.key, Some(vec!["id".to_owned()]));
+    assert_eq!(roles.unique, roles.key);
+    assert_eq!((roles.time, roles.unique_window_us), (Some(None), Some(streamcast_proto::DEFAULT_UNIQUE_WINDOW_US)));
     assert_eq!(streams[1].published.take().as_deref(), Some("s3://bucket/prefix"));
     let retention = std::mem::take(&mut streams[1].retention);
     assert_eq!((retention.max_age_us, retention.max_bytes), (Some(Some(2_592_000_000_000)), Some(Some(20 << 30))));

@@ -87,10 +87,24 @@ pub fn parse_max_bytes(text: &str) -> Result<Limit<u64>, String> {
     }
 }
 
+/// Parses a duration such as `10m` into microseconds.
+///
+/// # Errors
+/// Returns a message for clap if the unit is missing.
+pub fn parse_duration_us(text: &str) -> Result<i64, String> {
+    let seconds = parse_seconds(text).ok_or("expected a duration with a unit, such as 90s, 10m or 1h")?;
+    // The cast saturates.
+    Ok((seconds * 1e6).round() as i64)
+}
+
+pub(super) fn saturating_micros(duration: Duration) -> i64 {
+    i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)
+}
+
 /// Builds a retention update from parsed limits. An absent limit keeps its stored value.
 pub fn retention_update(max_age: Option<Limit<Duration>>, max_bytes: Option<Limit<u64>>) -> RetentionUpdate {
     RetentionUpdate {
-        max_age_us: max_age.map(|Limit(age)| age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX))),
+        max_age_us: max_age.map(|Limit(age)| age.map(saturating_micros)),
         max_bytes: max_bytes.map(|Limit(bytes)| bytes),
     }
 }

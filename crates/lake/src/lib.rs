@@ -90,9 +90,9 @@ pub use lifecycle::{
     DataRootStorageHandles, DeclaredTableLayout, JournalToTableFlusher, LifecycleError, LogFileTotals, LogStatusReport,
     MigrationOutcome, OfflineDataRoot, OfflineStreamSettings, PublishedTableSummary, RestoreOptions, RestoreOutcome,
     RetentionOutcome, SchemaMigrationStatus, StreamDeletionRequest, StreamFlusher, StreamLifecycleDependencies,
-    StreamStatusReport, check_migration, check_stream_deletable, check_stream_directory_owner, delete_published_data,
-    evict_finished_logs, is_journal_behind, migrate_stream, reconcile_for_serving, reconcile_stream,
-    reconcile_with_catalog, register_unserved_stream, retire_stream, set_retention,
+    StreamStatusReport, check_migration, check_stream_deletable, check_stream_directory_owner, copy_unique_key,
+    delete_published_data, evict_finished_logs, is_journal_behind, migrate_stream, reconcile_for_serving,
+    reconcile_stream, reconcile_with_catalog, register_unserved_stream, retire_stream, set_retention,
 };
 pub use maintenance::{
     FlushOutcome, MaintenanceError, MaintenanceRuntimeSettings, MaintenanceSettings, ReplicationBarrier,

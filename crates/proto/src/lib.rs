@@ -86,8 +86,8 @@ pub use schema::{
     BinaryTextEncoding, Column, ColumnDataType, ListOrMapElementType, MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING,
     OrderedColumns, Schema, SchemaError, copy_binary_encodings, is_constraint_keyword, schema_warnings,
 };
+pub use stream::event_time::EventTimeColumn;
 pub use stream::holes::{EmptyOffsetRange, RowErasureRecord};
-pub use stream::key::{InvalidStreamKey, resolve_stream_key};
 pub use stream::marks::{DedupDecision, PublisherMarkCache, PublisherSequenceMark};
 pub use stream::name::{
     CONSOLE_STREAM, DATA_ROOT_FILES, MAX_STREAM_NAME_BYTES, StreamNameError, TRASH_DIRECTORY, check_durable_name,
@@ -99,6 +99,9 @@ pub use stream::replay::{
     LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest, resolve_replay,
 };
 pub use stream::retention::{RetentionPolicy, RetentionUpdate};
+pub use stream::roles::{
+    ColumnRoles, ColumnRolesUpdate, DEFAULT_UNIQUE_WINDOW_US, InvalidColumnRole, UniqueKey, resolve_stream_key,
+};
 pub use stream::time_bound::{InvalidTimeBound, TimeBound};
 pub use text::is_unprintable;
 pub use unix_peer::{format_peer, unix_peer_ip, unix_peer_uid};

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender};
 use streamcast_journal::RetentionFloor;
 use streamcast_proto::{
-    ColumnHistory, CompiledFilter, FilterError, OffsetQueryParam, ParsedRowFilter, ReplayStartPosition, Schema,
+    ColumnHistory, ColumnRoles, CompiledFilter, FilterError, OffsetQueryParam, ParsedRowFilter, ReplayStartPosition,
+    Schema,
 };
 use streamcast_seek::KeyIndex;
 use streamcast_sys::{BudgetReservation, ChangeSignal, MemoryConsumer, SharedMemoryBudget, SharedStreamState};
@@ -81,6 +82,8 @@ pub struct ServedStream {
     pub retention_floor: RetentionFloor,
     /// URIs of the stream's metadata file (the unversioned copy) and of its `version-hint.text`.
     pub metadata: Option<(String, String)>,
+    /// The stream's key, event-time column and unique columns.
+    pub roles: ColumnRoles,
     /// Index of the latest row per key, if the stream has a key.
     pub key_index: Option<Arc<KeyIndex>>,
     /// Publishing, replay and backpressure settings.
@@ -113,12 +116,6 @@ impl ServedStream {
     #[must_use]
     pub fn durable(&self) -> bool {
         self.journal_id.is_some()
-    }
-
-    /// Returns the stream's key columns, which are empty if it has no key.
-    #[must_use]
-    pub fn key(&self) -> &[String] {
-        self.key_index.as_ref().map_or(&[], |index| index.columns())
     }
 
     /// Compiles a filter, which may name any column that the stream's rows have.
@@ -330,6 +327,7 @@ impl ServedStreamsSnapshot {
             stream_id: stopped.stream_id.clone(),
             retention_floor: stopped.retention_floor.clone(),
             metadata: None,
+            roles: ColumnRoles::default(),
             key_index: None,
             settings: stopped.settings.clone(),
             shared: Arc::clone(&stopped.shared),

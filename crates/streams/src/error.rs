@@ -78,14 +78,14 @@ pub enum ServiceError {
         /// The reason that the schema or sort order cannot be mapped to Parquet.
         source: ColumnarError,
     },
-    /// Error: a stream's key does not fit its schema.
+    /// Error: a stream's key, time column or unique columns do not fit its schema.
     #[error("stream {name:?}: {source}")]
     #[diagnostic(forward(source))]
-    InvalidKey {
+    InvalidColumnRole {
         /// Name of the stream.
         name: String,
-        /// Reason why the key is invalid.
-        source: streamcast_proto::InvalidStreamKey,
+        /// The setting that does not fit.
+        source: streamcast_proto::InvalidColumnRole,
     },
     /// Configuration error: a stream is configured with `durable = false`, but the data root already stores it as a
     /// durable stream.

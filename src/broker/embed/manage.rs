@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use streamcast_columnar::{IngestOptions, TableLayout};
 use streamcast_lake::LifecycleError;
-use streamcast_proto::{RetentionUpdate, Schema};
+use streamcast_proto::{ColumnRolesUpdate, RetentionUpdate, Schema};
 use streamcast_streams::{
     AlterArgs, MigrateArgs, ServiceError, StreamRef, StreamService, check_ndjson_rows, lifecycle_error,
 };
@@ -49,8 +49,20 @@ impl StreamHandle {
     /// # Errors
     /// [`StreamError::Operation`] if the expression is invalid or uses a column that the schema lacks.
     pub async fn set_validator(&self, expression: Option<&str>) -> Result<(), StreamError> {
-        let args =
-            AlterArgs { stream: self.name().to_owned(), key: None, validator: Some(expression.map(str::to_owned)) };
+        let args = AlterArgs {
+            stream: self.name().to_owned(),
+            validator: Some(expression.map(str::to_owned)),
+            ..AlterArgs::default()
+        };
+        self.run(move |service, stream| service.alter(&args, stream.stream_id)).await.map(drop)
+    }
+
+    /// Changes the key, the event-time column or the unique columns. The stream's clients reconnect.
+    ///
+    /// # Errors
+    /// [`StreamError::Operation`] if a column does not fit its role, or the stream is declared with other roles.
+    pub async fn set_roles(&self, roles: ColumnRolesUpdate) -> Result<(), StreamError> {
+        let args = AlterArgs { stream: self.name().to_owned(), roles, validator: None };
         self.run(move |service, stream| service.alter(&args, stream.stream_id)).await.map(drop)
     }
 

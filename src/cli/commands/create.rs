@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use streamcast_config::parse_duration_us;
+use streamcast_proto::ColumnRolesUpdate;
 use streamcast_streams::{AdminRequest, CreateStreamArgs, CreatedStream};
 
 use crate::cli::admin::{AdminArgs, print_warnings, read_schema};
@@ -36,6 +38,15 @@ pub(crate) struct CreateStreamCommandArgs {
     /// Comma-separated key columns for `subscribe --snapshot latest` [default: none]
     #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
     key: Option<Vec<String>>,
+    /// Event-time column, by which snapshots, --since and --until select rows [default: none]
+    #[arg(long, value_name = "COLUMN")]
+    time: Option<String>,
+    /// Comma-separated columns by which duplicate rows are recognised and dropped [default: none]
+    #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
+    unique: Option<Vec<String>>,
+    /// Time for which a stored row makes its duplicates be dropped [default: 10m]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_us, requires = "unique")]
+    unique_window: Option<i64>,
     /// CEL expression that every row must satisfy, such as 'entry.size > 0' [default: none]
     #[arg(long, value_name = "EXPRESSION")]
     validator: Option<String>,
@@ -56,6 +67,9 @@ pub(crate) fn run(args: CreateStreamCommandArgs) -> CliResult {
         exactly_once,
         sort_by,
         key,
+        time,
+        unique,
+        unique_window,
         validator,
         published,
         admin,
@@ -64,8 +78,9 @@ pub(crate) fn run(args: CreateStreamCommandArgs) -> CliResult {
         Some(path) => Some(syntax.infer_schema(&open_data_file(&path)?)?),
         None => schema.as_deref().map(read_schema).transpose()?,
     };
+    let roles = ColumnRolesUpdate { key, time: time.map(Some), unique, unique_window_us: unique_window };
     let request =
-        AdminRequest::Create(CreateStreamArgs { stream, schema, sort_by, key, validator, exactly_once, published });
+        AdminRequest::Create(CreateStreamArgs { stream, schema, sort_by, roles, validator, exactly_once, published });
     let created: CreatedStream = admin.target_ignoring_default_config()?.call(request)?;
     print_warnings(&created.warnings);
     admin.print(&created, |CreatedStream { name, stream_id, end_offset, created, .. }| {

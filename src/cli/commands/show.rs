@@ -1,13 +1,13 @@
 //! The `show` command: prints the storage details of one stream.
 
-use streamcast_proto::RetentionPolicy;
+use streamcast_proto::{ColumnRoles, RetentionPolicy};
 use streamcast_streams::{AdminRequest, StreamDetails};
 
 use crate::cli::admin::AdminArgs;
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
 use crate::cli::print::pluralize;
-use crate::cli::time_format::{format_retention, format_timestamp};
+use crate::cli::time_format::{format_duration, format_retention, format_timestamp};
 use crate::logging::printable;
 
 /// Show a stream's logs, offsets, files and tables
@@ -25,6 +25,15 @@ pub(crate) fn run(ShowStreamCommandArgs { name, admin }: ShowStreamCommandArgs) 
     admin.print(&admin.call(AdminRequest::Show { stream: name })?, as_text)
 }
 
+/// Describes the event-time column and the unique columns, if the stream has them.
+pub(super) fn describe_time_and_unique(roles: &ColumnRoles) -> impl Iterator<Item = String> {
+    let time = roles.time.as_ref().map(|column| format!("time column {column}"));
+    let unique = roles.unique_key().map(|unique| {
+        format!("unique columns {} within {}", unique.columns.join(", "), format_duration(unique.window_us))
+    });
+    time.into_iter().chain(unique)
+}
+
 fn as_text(report: &StreamDetails) -> String {
     let stream = &report.summary;
     let (Some(stream_id), Some(end_offset)) = (&stream.stream_id, stream.end_offset) else {
@@ -38,8 +47,11 @@ fn as_text(report: &StreamDetails) -> String {
     };
     let retention = RetentionPolicy { max_age_us: report.retention_us, max_bytes: report.retention_bytes };
     text += &format!("  {state}; next offset {end_offset}; rows are kept {}\n", format_retention(retention));
-    if !report.key.is_empty() {
-        text += &format!("  key {}\n", printable(&report.key.join(", ")));
+    if !report.roles.key.is_empty() {
+        text += &format!("  key {}\n", printable(&report.roles.key.join(", ")));
+    }
+    for role in describe_time_and_unique(&report.roles) {
+        text += &format!("  {}\n", printable(&role));
     }
     if let Some(validator) = &report.validator {
         text += &format!("  validator {}\n", printable(validator));

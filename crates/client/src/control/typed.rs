@@ -59,6 +59,15 @@ pub struct NewStream {
     /// Key columns, for latest values.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub key: Vec<String>,
+    /// The event-time column, for latest values and time ranges.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time: Option<String>,
+    /// Columns by which duplicate rows are dropped.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unique: Vec<String>,
+    /// Seconds for which a stored row makes its duplicates be dropped; by default 600.
+    #[serde(rename = "uniqueWindowS", skip_serializing_if = "Option::is_none")]
+    pub unique_window_s: Option<f64>,
     /// A CEL expression over `entry` that every new row must make true.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub validator: Option<String>,
@@ -83,6 +92,13 @@ pub struct StreamInfo {
     pub schema: Option<Value>,
     /// Key columns.
     pub key: Vec<String>,
+    /// The event-time column.
+    pub time: Option<String>,
+    /// Columns by which duplicate rows are dropped.
+    #[serde(default)]
+    pub unique: Vec<String>,
+    /// Seconds for which a stored row makes its duplicates be dropped.
+    pub unique_window_s: Option<f64>,
     /// The validator's CEL expression.
     pub validator: Option<String>,
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
-use streamcast_proto::DurableStreamSpec;
+use streamcast_proto::{DurableStreamSpec, UniqueKey};
 use streamcast_sys::now_us;
 
 use super::adopt::{DataLossRepairPlan, RestoredStreamDescriptor};
@@ -71,6 +71,13 @@ pub enum Command {
         stream: u32,
         /// The new setting.
         exactly_once: bool,
+    },
+    /// Sets or removes a stream's unique key, and detaches the stream, so that the writer reads its record again.
+    SetUniqueKey {
+        /// The stream to change.
+        stream: u32,
+        /// The new setting.
+        unique: Option<UniqueKey>,
     },
     /// Replaces or removes a stream's validator, and yields [`CommandOutcome::ValidatorVersion`]. Queued inserts that
     /// were checked against an older version get [`AppendOutcome::StaleValidator`](crate::AppendOutcome).
@@ -252,6 +259,7 @@ impl Command {
             | Self::ReserveStream { .. }
             | Self::UndoCreate { .. }
             | Self::SetExactlyOnce { .. }
+            | Self::SetUniqueKey { .. }
             | Self::SetValidator { .. }
             | Self::BeginLog { .. }
             | Self::Adopt { .. }
@@ -278,6 +286,7 @@ impl Command {
             Self::DeleteStream(DeletedStream { stream, .. })
             | Self::UndoCreate { stream }
             | Self::SetExactlyOnce { stream, .. }
+            | Self::SetUniqueKey { stream, .. }
             | Self::SetValidator { stream, .. }
             | Self::BeginLog { stream, .. }
             | Self::AdvanceEnd { stream, .. }
@@ -371,6 +380,7 @@ impl CommandContext<'_> {
             }
             Command::UndoCreate { stream } => self.undo_create(stream).map(done),
             Command::SetExactlyOnce { stream, exactly_once } => self.set_exactly_once(stream, exactly_once).map(done),
+            Command::SetUniqueKey { stream, unique } => self.set_unique_key(stream, unique.as_ref()).map(done),
             Command::SetValidator { stream, source } => {
                 self.set_validator(stream, source.as_deref()).map(CommandOutcome::ValidatorVersion)
             }

@@ -1,7 +1,7 @@
 //! Commands that create a stream, undo its creation, or change its settings.
 
 use rusqlite::{Connection, params};
-use streamcast_proto::{DurableStreamSpec, check_durable_name};
+use streamcast_proto::{DurableStreamSpec, UniqueKey, check_durable_name};
 
 use super::command::CommandContext;
 use crate::error::JournalError;
@@ -55,6 +55,16 @@ impl CommandContext<'_> {
         match self
             .transact("update exactly_once", |connection| connection.execute(sql, params![stream, exactly_once]))?
         {
+            0 => Err(JournalError::UnknownStream { stream }),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn set_unique_key(&mut self, stream: u32, unique: Option<&UniqueKey>) -> Result<(), JournalError> {
+        self.detach(stream);
+        let text = unique.map(|unique| serde_json::json!(unique).to_string());
+        let sql = "UPDATE streams SET unique_key = ?2 WHERE id = ?1";
+        match self.transact("update the unique key", |connection| connection.execute(sql, params![stream, text]))? {
             0 => Err(JournalError::UnknownStream { stream }),
             _ => Ok(()),
         }

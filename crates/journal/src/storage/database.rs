@@ -27,7 +27,7 @@ pub const JOURNAL_FILE: &str = "journal.db";
 const APPLICATION_ID: i32 = 0x7363_756a;
 
 /// Schema migrations. Format `n` is the result of applying the first `n` to an empty database.
-const MIGRATIONS: [&str; 12] = [
+const MIGRATIONS: [&str; 13] = [
     "
     CREATE TABLE streams (
         id INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -76,6 +76,9 @@ const MIGRATIONS: [&str; 12] = [
     registry::TABLES,
     state::TABLES,
     publisher_owners::MIGRATION,
+    "
+    ALTER TABLE streams ADD COLUMN unique_key TEXT;
+",
 ];
 
 /// Oldest format whose stream records can be read and validated without migrating first.

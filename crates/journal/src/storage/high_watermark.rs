@@ -221,6 +221,7 @@ mod tests {
             schema_canonical: String::new(),
             sort_by: Vec::new(),
             exactly_once: false,
+            unique: None,
             first_offset: 1,
             floor: None,
             end_offset: 5,

@@ -12,13 +12,20 @@ use crate::error::JournalError;
 /// A stream's record and the timestamp of its last row in microseconds.
 pub(crate) type StreamRecordWithLastTimestamp = (JournalStreamMetadata, Option<i64>);
 
-const COLUMNS: &str = "id, name, stream_id, schema, sort_by, exactly_once, first_offset, floor, end_offset,
-                       created_us, log, last_ts_us";
+/// Returns the query for all records. They are validated before the journal is migrated, so a column may be missing.
+fn select_records(connection: &Connection) -> rusqlite::Result<String> {
+    let unique_key = if connection.column_exists(None, "streams", "unique_key")? { "unique_key" } else { "NULL" };
+    Ok(format!(
+        "SELECT id, name, stream_id, schema, sort_by, exactly_once, first_offset, floor, end_offset, created_us, log,
+                last_ts_us, {unique_key} FROM streams"
+    ))
+}
 
 /// Reads all streams in id order, validating each stream's end offset and marks.
 pub(crate) fn all(connection: &Connection, path: &Path) -> Result<Vec<StreamRecordWithLastTimestamp>, JournalError> {
     let fail = |source| JournalError::sql("read the streams", path, source);
-    let mut statement = connection.prepare(&format!("SELECT {COLUMNS} FROM streams ORDER BY id")).map_err(fail)?;
+    let select = select_records(connection).map_err(fail)?;
+    let mut statement = connection.prepare(&format!("{select} ORDER BY id")).map_err(fail)?;
     let rows = statement.query_map([], |row| Ok((read_record(row)?, row.get::<_, Option<i64>>(11)?))).map_err(fail)?;
     let streams: Vec<StreamRecordWithLastTimestamp> =
         rows.map(|row| with_checked_end(connection, path, row.map_err(fail)?)).collect::<Result<_, JournalError>>()?;
@@ -33,8 +40,9 @@ pub(crate) fn find(
     name: &str,
 ) -> Result<Option<StreamRecordWithLastTimestamp>, JournalError> {
     let fail = |source| JournalError::sql("read a stream", path, source);
+    let select = select_records(connection).map_err(fail)?;
     let found = connection
-        .query_row(&format!("SELECT {COLUMNS} FROM streams WHERE name = ?1"), [name], |row| {
+        .query_row(&format!("{select} WHERE name = ?1"), [name], |row| {
             Ok((read_record(row)?, row.get::<_, Option<i64>>(11)?))
         })
         .optional()
@@ -172,6 +180,9 @@ fn read_record(row: &Row<'_>) -> rusqlite::Result<JournalStreamMetadata> {
     let sort_by: String = row.get(4)?;
     let sort_by = json::deserialize(&sort_by)
         .map_err(|error| rusqlite::Error::FromSqlConversionFailure(4, rusqlite::types::Type::Text, Box::new(error)))?;
+    let unique = row.get_ref(12)?.as_str_or_null()?.map(json::deserialize).transpose();
+    let unique = unique
+        .map_err(|error| rusqlite::Error::FromSqlConversionFailure(12, rusqlite::types::Type::Text, Box::new(error)))?;
     let name: String = row.get(1)?;
     Ok(JournalStreamMetadata {
         id: row.get(0)?,
@@ -181,6 +192,7 @@ fn read_record(row: &Row<'_>) -> rusqlite::Result<JournalStreamMetadata> {
         schema_canonical: row.get(3)?,
         sort_by,
         exactly_once: row.get(5)?,
+        unique,
         first_offset: row.get(6)?,
         floor: row.get(7)?,
         end_offset: row.get(8)?,

@@ -98,7 +98,7 @@ pub(super) fn portable_metadata(metadata: &StreamMetadata) -> StreamMetadata {
     let without_location = |log: &FinishedLogMetadata| FinishedLogMetadata { published: None, ..log.clone() };
     StreamMetadata {
         sealed_logs: metadata.sealed_logs.iter().map(without_location).collect(),
-        key: metadata.key.clone(),
+        roles: metadata.roles.clone(),
         retention: metadata.retention,
         retirement: metadata.retirement.clone(),
         others: metadata.others.clone(),

@@ -83,14 +83,14 @@ pub enum LifecycleError {
         /// Reason why the column cannot be a sort column.
         reason: &'static str,
     },
-    /// Error: the stream's key does not fit the schema.
+    /// Error: the stream's key, time column or unique columns do not fit the schema.
     #[error("stream {stream:?}: {source}")]
     #[diagnostic(forward(source))]
-    InvalidKey {
+    InvalidColumnRole {
         /// Name of the stream.
         stream: String,
-        /// Reason why the key is invalid.
-        source: streamcast_proto::InvalidStreamKey,
+        /// The setting that does not fit.
+        source: streamcast_proto::InvalidColumnRole,
     },
     /// Error: a migration would change the type of a column that an earlier log has.
     #[error("column {column:?} of stream {stream:?} has type {before} in log {log:?} and cannot become {after}")]

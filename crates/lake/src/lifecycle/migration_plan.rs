@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use serde_json::Value;
-use streamcast_proto::{Schema, is_constraint_keyword, json, resolve_stream_key};
+use streamcast_proto::{Schema, is_constraint_keyword, json};
 use streamcast_table::{LiveLogMetadata, StreamMetadata, system_schema};
 
 use super::error::LifecycleError;
@@ -43,8 +43,8 @@ pub(crate) fn plan_migration(
         return Err(LifecycleError::Retired { stream });
     }
     check_types(metadata, &requested)?;
-    if let Err(source) = resolve_stream_key(&metadata.key, Some(schema)) {
-        return Err(LifecycleError::InvalidKey { stream, source });
+    if let Err(source) = metadata.roles.check(Some(schema)) {
+        return Err(LifecycleError::InvalidColumnRole { stream, source });
     }
     if let Some((column, reason)) = schema.invalid_sort_column(&sort_by) {
         return Err(LifecycleError::InvalidSortColumn { stream, column: column.to_owned(), reason });

@@ -36,7 +36,8 @@ pub use offline::data_root::{
 };
 pub use offline::report::{LogFileTotals, LogStatusReport, StreamStatusReport};
 pub use reconciliation::{
-    evict_finished_logs, is_journal_behind, reconcile_for_serving, reconcile_stream, reconcile_with_catalog,
+    copy_unique_key, evict_finished_logs, is_journal_behind, reconcile_for_serving, reconcile_stream,
+    reconcile_with_catalog,
 };
 pub use recovery::data_loss::DataLossReport;
 pub use recovery::restore::{DeclaredTableLayout, RestoreOptions, RestoreOutcome};

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use streamcast_journal::{Command, Journal, JournalAccess, JournalRowReader};
-use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, check_durable_name};
+use streamcast_journal::{Command, Journal, JournalAccess, JournalError, JournalRowReader};
+use streamcast_proto::{ColumnRoles, DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, check_durable_name};
 use streamcast_sys::now_us;
 use streamcast_table::{StreamMetadata, UNKNOWN_TIMESTAMPS};
 
@@ -97,7 +97,26 @@ pub fn reconcile_stream(
         metadata_store.fsync_local()?;
     }
     apply_metadata(journal, record, &current.metadata)?;
+    copy_unique_key(journal, record, &current.metadata.roles)?;
     Ok(current)
+}
+
+/// Gives the journal record of a stream the unique key of its metadata. Returns whether that changed the record, which
+/// also detaches the stream from the writer.
+///
+/// # Errors
+/// Fails if the journal cannot be written.
+pub fn copy_unique_key(
+    journal: &mut dyn JournalAccess,
+    record: &JournalStreamMetadata,
+    roles: &ColumnRoles,
+) -> Result<bool, JournalError> {
+    let unique = roles.unique_key();
+    let differs = unique != record.unique;
+    if differs {
+        journal.apply(Command::SetUniqueKey { stream: record.id, unique })?;
+    }
+    Ok(differs)
 }
 
 /// Whether the journal record names a different live log than the stream's metadata.

@@ -10,7 +10,8 @@ use futures_util::FutureExt as _;
 use serde_json::Value;
 use streamcast_journal::was_copied_before_upgrade;
 use streamcast_proto::{
-    DiagnosticDisplayExt as _, JournalStreamMetadata, RetentionPolicy, RetentionUpdate, is_s3_uri, json,
+    ColumnRolesUpdate, DiagnosticDisplayExt as _, JournalStreamMetadata, RetentionPolicy, RetentionUpdate, is_s3_uri,
+    json,
 };
 use streamcast_store::{StoreError, join_uri, local_uri};
 use streamcast_sys::{block_on, create_dir_durable, is_empty_directory, is_missing_or_empty};
@@ -44,8 +45,8 @@ pub struct MetadataInitOptions<'a> {
     pub published: Option<&'a str>,
     /// Retention limits that the stream's declaration sets.
     pub retention: RetentionUpdate,
-    /// Key columns that the stream's declaration sets; `None` keeps the stored ones.
-    pub key: Option<&'a [String]>,
+    /// Column roles that the stream's declaration sets.
+    pub roles: ColumnRolesUpdate,
     /// Table location recorded in the catalog. Used if the metadata is lost and no prefix is configured.
     pub table: Option<String>,
     /// Timestamp of the live log's first row, in Unix microseconds.
@@ -177,7 +178,7 @@ async fn ensure_async(
     let mut metadata = found.metadata.clone();
     upgrade_metadata(&mut metadata, root, stream, options)?;
     metadata.retention = options.retention.apply(metadata.retention);
-    metadata.key = options.key.map_or(metadata.key, <[String]>::to_vec);
+    metadata.roles = options.roles.apply(&metadata.roles);
     check_published_prefix(&metadata, options.published)?;
     // Serving with the stored retention policy could expire rows that the declared one keeps.
     let is_optional = metadata.live_log.published == found.metadata.live_log.published
@@ -216,8 +217,8 @@ pub(crate) fn initial_metadata(
     };
     let live = live_log(stream, published, options.first_ts_us)?;
     let retention = options.retention.apply(RetentionPolicy::default());
-    let key = options.key.unwrap_or_default().to_vec();
-    Ok(StreamMetadata { key, retention, ..StreamMetadata::new(&stream.name, &stream.stream_id, live) })
+    let roles = options.roles.initial();
+    Ok(StreamMetadata { roles, retention, ..StreamMetadata::new(&stream.name, &stream.stream_id, live) })
 }
 
 /// Fills in fields that older metadata lacks and updates the paths if the data root was moved.

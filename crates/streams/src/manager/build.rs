@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use streamcast_columnar::TableLayout;
 use streamcast_config::{BrokerConfig, SlowSubscriberPolicy, StreamConfig};
 use streamcast_journal::{Command, Journal, JournalAccess as _};
-use streamcast_lake::TableMaintenanceService;
+use streamcast_lake::{TableMaintenanceService, copy_unique_key};
 use streamcast_proto::{
-    CONSOLE_STREAM, DurableStreamSpec, FIRST_OFFSET, JournalStreamMetadata, Schema, check_durable_name,
-    is_internal_stream, json, resolve_stream_key,
+    CONSOLE_STREAM, ColumnRoles, DurableStreamSpec, FIRST_OFFSET, JournalStreamMetadata, Schema, check_durable_name,
+    is_internal_stream, json,
 };
 use streamcast_session::{BrokerPublishLimits, ServedStream, ServedStreamsSnapshot, StreamSettings};
 use streamcast_sys::{ProcessState, SharedStreamState};
@@ -84,7 +84,8 @@ pub fn build_initial_streams(
     }
     ready.sort_by_key(|(position, ..)| *position);
     for (_, declared, parts) in ready {
-        if let Some(record) = &parts.record {
+        if let Some((record, metadata)) = parts.record.as_ref().zip(parts.metadata.as_ref()) {
+            copy_unique_key(journal, record, &metadata.roles)?;
             journal.attach_state(record.id, Arc::clone(&parts.shared));
         }
         process.add_stream(Arc::clone(&parts.shared));
@@ -258,14 +259,13 @@ pub fn compile_schema(declared: &StreamConfig, is_new: bool) -> Result<Option<Sc
             .and_then(|layout| layout.sort_indices(&declared.sort_by))
             .map_err(|source| ServiceError::Table { name: declared.name.clone(), source })?;
     }
-    check_key(&declared.name, declared.key.as_deref().unwrap_or_default(), schema.as_ref())?;
+    check_roles(&declared.name, &declared.roles.initial(), schema.as_ref())?;
     Ok(schema)
 }
 
-/// Checks that `columns` can be the key of the stream `name`.
-pub(crate) fn check_key(name: &str, columns: &[String], schema: Option<&Schema>) -> Result<(), ServiceError> {
-    let invalid = |source| ServiceError::InvalidKey { name: name.to_owned(), source };
-    resolve_stream_key(columns, schema).map(drop).map_err(invalid)
+/// Checks that the columns of the stream `name` can have `roles`.
+pub(crate) fn check_roles(name: &str, roles: &ColumnRoles, schema: Option<&Schema>) -> Result<(), ServiceError> {
+    roles.check(schema).map_err(|source| ServiceError::InvalidColumnRole { name: name.to_owned(), source })
 }
 
 /// The journal specification of a durable stream, or `None` for a live-only stream.
@@ -321,6 +321,7 @@ pub fn served_stream(
         first_offset_fitting: parts.metadata.as_ref().and_then(|metadata| metadata.first_offset_fitting),
         retention_floor: parts.metadata.as_ref().map(|metadata| metadata.retention_floor.clone()).unwrap_or_default(),
         retired: parts.metadata.as_ref().and_then(|metadata| metadata.retired),
+        roles: parts.metadata.as_ref().map(|metadata| metadata.roles.clone()).unwrap_or_default(),
         key_index: parts.metadata.as_ref().and_then(|metadata| metadata.key_index.clone()),
         metadata: parts.metadata.map(|metadata| metadata.uris),
         settings,

@@ -469,7 +469,7 @@ pub(super) fn definition_config(name: &str, definition: &StreamDefinition) -> St
         exactly_once: Some(definition.exactly_once),
         group_commit: definition.group_commit,
         sort_by: definition.sort_by.clone(),
-        key: definition.key.clone(),
+        roles: definition.roles.clone(),
         max_replay: definition.max_replay,
         replay_published: definition.replay_published,
         limits: StreamLimitsConfig {

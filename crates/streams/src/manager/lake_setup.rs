@@ -11,7 +11,9 @@ use streamcast_lake::{
     MetadataInitOptions, MetadataStore, MigrationOutcome, OfflineDataRoot, OfflineStreamSettings,
     SchemaMigrationStatus, StreamMaintenanceParams, TableMaintenanceService, ensure_metadata, metadata_uris,
 };
-use streamcast_proto::{ColumnHistory, DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, resolve_stream_key};
+use streamcast_proto::{
+    ColumnHistory, ColumnRoles, DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, resolve_stream_key,
+};
 use streamcast_seek::{KeyIndex, KeyIndexSpec};
 use streamcast_store::{S3Config, StoreConfig};
 use streamcast_sys::{SharedStreamState, ThreadCpuAssignment};
@@ -34,6 +36,7 @@ pub struct StreamMetadataSummary {
     pub(crate) first_offset_fitting: Option<i64>,
     pub(crate) column_history: ColumnHistory,
     pub(crate) retention_floor: RetentionFloor,
+    pub(crate) roles: ColumnRoles,
     /// Index of the latest row per key, if the stream has a key.
     pub key_index: Option<Arc<KeyIndex>>,
 }
@@ -46,6 +49,7 @@ impl StreamMetadataSummary {
             first_offset_fitting: metadata.first_offset_fitting(schema),
             column_history: metadata.column_history(schema),
             retention_floor: RetentionFloor::new(metadata.first_offset()),
+            roles: metadata.roles.clone(),
             key_index: None,
             retired: metadata.retirement.as_ref().map(|retirement| (retirement.at, retirement.end_offset)),
         }
@@ -74,7 +78,7 @@ impl StreamMaintenanceRegistrar<'_> {
         let options = MetadataInitOptions {
             published,
             retention: self.declared.retention,
-            key: self.declared.key.as_deref(),
+            roles: self.declared.roles.clone(),
             table: lake.table_location(record),
             first_ts_us: lake.first_ts_us(record),
             has_missing_files: lake.has_missing_files(record),
@@ -97,7 +101,7 @@ impl StreamMaintenanceRegistrar<'_> {
             // A new leader has no local files.
             replay_published: self.declared.replay_published
                 || retired
-                || !metadata.key.is_empty()
+                || !metadata.roles.key.is_empty()
                 || self.config.replication.is_some(),
             // Turn off table maintenance for a retired (read-only) stream, which gets no new rows. Erased rows are
             // still purged from its files.
@@ -107,7 +111,7 @@ impl StreamMaintenanceRegistrar<'_> {
         let summary = StreamMetadataSummary::new(self.root, &metadata, schema);
         Ok(StreamMetadataSummary {
             retention_floor: lake.retention_floor(record.id),
-            key_index: self.key_index(record, schema, metadata.key, shared),
+            key_index: self.key_index(record, schema, metadata.roles.key, shared),
             ..summary
         })
     }

@@ -151,7 +151,7 @@ impl StreamManager {
         let is_same_log = |now: &JournalStreamMetadata| now.stream_id == read.stream_id && now.log == read.log;
         let Some(record) = self.record(&read.name)?.filter(is_same_log) else { return Ok(()) };
         match self.replica(&record.name) {
-            Some(replica) if replica.retired == summary.retired => return Ok(()),
+            Some(replica) if replica.retired == summary.retired && replica.roles == summary.roles => return Ok(()),
             Some(outdated) => self.stop_replica(&outdated),
             None => {}
         }

@@ -18,7 +18,7 @@ use streamcast_journal::{
     AdminJob, Command, DeletedStream, JOURNAL_FILE, JobSender, JournalAccess as _, JournalHandle, ReaderPoolHandle,
     ReplayPage, ReplayPageRequest, RowPage, WriterAdminHandle, WriterJob,
 };
-use streamcast_lake::{TableMaintenanceService, check_new_stream_location};
+use streamcast_lake::{TableMaintenanceService, check_new_stream_location, copy_unique_key};
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
 use streamcast_session::{ServedStream, ServedStreamsSnapshot, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardInboxSender};
@@ -359,7 +359,12 @@ impl StreamManager {
         };
         let opened = record.as_ref().zip(schema.as_ref()).map(|(record, schema)| {
             let setup = StreamMaintenanceRegistrar { config: &self.config(), declared, root: &self.root };
-            setup.attach(&self.lake, record, schema, &shared)
+            let metadata = setup.attach(&self.lake, record, schema, &shared)?;
+            if copy_unique_key(&mut self.journal(), record, &metadata.roles)? {
+                let (id, group_commit, shared) = (record.id, declared.group_commit, Arc::clone(&shared));
+                self.on_writer(move |writer| writer.attach(id, group_commit, |_| shared))??;
+            }
+            Ok::<_, ServiceError>(metadata)
         });
         let metadata = match opened.transpose() {
             Ok(metadata) => metadata,

@@ -1,10 +1,10 @@
-//! The `alter` operation, which changes a stream's key or validator.
+//! The `alter` operation, which changes a stream's column roles or validator.
 
 use std::sync::Arc;
 
 use streamcast_journal::{Command, CommandOutcome, JournalAccess};
 use streamcast_lake::MetadataStore;
-use streamcast_proto::Schema;
+use streamcast_proto::{ColumnRoles, ColumnRolesUpdate, Schema};
 
 use super::context::StreamOperations;
 use super::error::{RejectedOperation, not_found};
@@ -14,15 +14,15 @@ use super::service::{Locking, StreamRef};
 use super::validator::compile_validator;
 use crate::entries::service::unexpected_outcome;
 use crate::entries::validator::CelValidator;
-use crate::manager::build::check_key;
+use crate::manager::build::check_roles;
 use crate::{ServiceError, StreamService};
 
 impl StreamService {
-    /// Changes a stream's key, its validator or both. A new key restarts the stream, whose clients must reconnect.
+    /// Changes a stream's column roles, its validator or both. New roles restart the stream, whose clients reconnect.
     /// `stream_id` is as in [`StreamRef`].
     ///
     /// # Errors
-    /// Fails if a setting does not fit the schema, or the configuration or the control API declares another key.
+    /// Fails if a setting does not fit the schema, or the configuration or the control API declares other roles.
     pub fn alter(self: &Arc<Self>, args: &AlterArgs, stream_id: Option<&str>) -> Result<AlteredStream, ServiceError> {
         self.run(StreamRef { name: &args.stream, stream_id }, Locking::Name, |operations| operations.alter(args))
     }
@@ -35,12 +35,12 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         let schema = self.stored_schema(name)?;
         let source = args.validator.as_ref().and_then(Option::as_deref);
         let compiled = source.map(|source| self.compile_validator(name, source, &schema)).transpose()?;
-        let mut key = self.stored_key(name)?;
-        if let Some(columns) = args.key.as_ref().filter(|columns| **columns != key) {
-            check_key(name, columns, Some(&schema))?;
-            self.check_declared_key(name, columns)?;
-            self.while_stopped(name, |this| Ok(this.root.set_key(name, columns)?))?;
-            key.clone_from(columns);
+        let stored = self.stored_roles(name)?;
+        let roles = args.roles.apply(&stored);
+        if roles != stored {
+            check_roles(name, &roles, Some(&schema))?;
+            self.check_declared_roles(name, &args.roles)?;
+            self.while_stopped(name, |this| Ok(this.root.set_roles(name, &roles)?))?;
         }
         let mut validator_version = None;
         if let Some(source) = &args.validator {
@@ -56,7 +56,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             validator_version = Some(version);
         }
         let validator = self.root.journal().validator_source(stream)?;
-        Ok(AlteredStream { name: name.to_owned(), key, validator, validator_version })
+        Ok(AlteredStream { name: name.to_owned(), roles, validator, validator_version })
     }
 
     pub(super) fn compile_validator(
@@ -69,19 +69,22 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         compile_validator(name, source, schema, &memory)
     }
 
-    pub(super) fn stored_key(&self, name: &str) -> Result<Vec<String>, ServiceError> {
-        Ok(MetadataStore::read_local(self.root.path(), name)?.map(|current| current.metadata.key).unwrap_or_default())
+    pub(super) fn stored_roles(&self, name: &str) -> Result<ColumnRoles, ServiceError> {
+        let current = MetadataStore::read_local(self.root.path(), name)?;
+        Ok(current.map(|current| current.metadata.roles).unwrap_or_default())
     }
 
-    /// Fails if the configuration or the control API declares another key, which the next start would store.
-    pub(super) fn check_declared_key(&self, name: &str, key: &[String]) -> Result<(), ServiceError> {
-        let managed =
-            self.declared(name)?.and_then(|it| it.definition.key).map(|key| (DeclarationSource::ControlApi, key));
-        let configured = || Some((DeclarationSource::Configuration, self.configured(name)?.key.clone()?));
-        let Some((declared_in, other)) = managed.or_else(configured).filter(|(_, other)| other != key) else {
-            return Ok(());
+    /// Fails if the configuration or the control API declares other roles, which the next start would store.
+    pub(super) fn check_declared_roles(&self, name: &str, update: &ColumnRolesUpdate) -> Result<(), ServiceError> {
+        let managed = self.declared(name)?.map(|it| (DeclarationSource::ControlApi, it.definition.roles));
+        let configured = || Some((DeclarationSource::Configuration, self.configured(name)?.roles.clone()));
+        let Some((declared_in, declared)) = managed.or_else(configured) else { return Ok(()) };
+        let after_restart = declared.apply(&update.initial());
+        let difference = match update.first_difference(&after_restart) {
+            None => return Ok(()),
+            Some("key") => format!("with the key {:?}", after_restart.key),
+            Some(setting) => format!("with another value of `{setting}`"),
         };
-        let difference = format!("with the key {other:?}");
         Err(RejectedOperation::DeclaredDifferently { stream: name.to_owned(), declared_in, difference }.into())
     }
 }

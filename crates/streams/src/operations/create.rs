@@ -8,7 +8,7 @@ use streamcast_lake::{
     DeclaredTableLayout, MetadataInitOptions, MetadataStore, check_directory_unused, check_published_prefix,
     prepare_new_stream_location,
 };
-use streamcast_proto::{DurableStreamSpec, Schema, check_new_durable_name, schema_warnings};
+use streamcast_proto::{ColumnRoles, DurableStreamSpec, Schema, check_new_durable_name, schema_warnings};
 
 use super::context::StreamOperations;
 use super::error::{RejectedOperation, not_found};
@@ -27,7 +27,7 @@ pub fn check_request(args: &CreateStreamArgs) -> Result<(StreamConfig, DurableSt
         durable_unspecified: false,
         exactly_once: Some(args.exactly_once),
         published: args.published.clone(),
-        key: args.key.clone(),
+        roles: args.roles.clone(),
         ..StreamConfig::undeclared(&args.stream, args.schema.clone())
     };
     build::check_name(&declared)?;
@@ -95,9 +95,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         if if_exists == IfExists::Refuse && !is_retry && self.is_name_taken(name)? {
             return Err(RejectedOperation::NameTaken(name.to_owned()).into());
         }
-        if let Some(key) = &args.key {
-            self.check_declared_key(name, key)?;
-        }
+        self.check_declared_roles(name, &args.roles)?;
         let existing = self.record(name)?;
         match &existing {
             Some(_) if is_retry => {}
@@ -133,11 +131,12 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         self.root.journal().check(spec)?;
         let differs =
             |setting| Err(RejectedOperation::ExistsDifferently { stream: args.stream.clone(), setting }.into());
-        let declared_key = self.configured(&args.stream).and_then(|configured| configured.key.as_ref());
-        if args.key.as_ref().is_some_and(|key| Some(key) != declared_key)
-            && args.key != Some(self.stored_key(&args.stream)?)
-        {
-            return differs("key");
+        let mut roles = self.stored_roles(&args.stream)?;
+        if let Some(configured) = self.configured(&args.stream) {
+            roles = configured.roles.apply(&roles);
+        }
+        if let Some(setting) = args.roles.first_difference(&roles) {
+            return differs(setting);
         }
         if args.validator.is_some() && args.validator != self.root.journal().validator_source(stream)? {
             return differs("validator");
@@ -199,7 +198,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
                 durable: true,
                 schema: declared.schema.take(),
                 sort_by: spec.sort_by.clone(),
-                key: declared.key.take().or(configured.key.clone()),
+                roles: declared.roles.clone().or(&configured.roles),
                 exactly_once: configured.exactly_once.or(declared.exactly_once),
                 published: declared.published.take().or(configured.published.clone()),
                 ..configured.clone()
@@ -209,7 +208,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
     }
 
     /// Records a new stream in the journal without serving it. Its table location stays open until it is first served,
-    /// unless `args` gives a location or a key.
+    /// unless `args` gives a location or column roles.
     fn record_stream(
         &mut self,
         args: &CreateStreamArgs,
@@ -238,10 +237,11 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         if let Some(published) = &args.published {
             self.place_tables(name, published)?;
         }
-        match &args.key {
-            Some(key) if !key.is_empty() => Ok(self.root.set_key(name, key)?),
-            _ => Ok(()),
+        let roles = args.roles.initial();
+        if roles != ColumnRoles::default() {
+            self.root.set_roles(name, &roles)?;
         }
+        Ok(())
     }
 
     /// Gives a stream its table location, or checks the one that it has.

@@ -21,7 +21,9 @@ pub enum RejectedOperation {
     #[error("stream {stream:?} already exists with another {setting}")]
     #[diagnostic(
         code(stream_differs),
-        help("`create` never changes a stream. Use `alter` to change its key or validator.")
+        help(
+            "`create` never changes a stream. Use `alter` to change its key, time column, unique columns or validator."
+        )
     )]
     ExistsDifferently { stream: String, setting: &'static str },
     #[error("the validator of stream {stream:?} uses the column {column:?}, which the schema does not have")]
@@ -139,7 +141,7 @@ pub(super) fn kind_of(error: &ServiceError) -> AdminErrorKind {
         | ServiceError::Lake(MetadataError::InvalidPrefix { .. } | MetadataError::PathOccupied { .. })
         | ServiceError::Schema { .. }
         | ServiceError::Table { .. }
-        | ServiceError::InvalidKey { .. }
+        | ServiceError::InvalidColumnRole { .. }
         | ServiceError::ReservedName { .. }
         | ServiceError::ForeignStream { .. }
         | ServiceError::ForeignTables { .. }
@@ -160,7 +162,7 @@ fn kind_of_lifecycle(error: &LifecycleError) -> AdminErrorKind {
         | LifecycleError::SourceRetired { .. }
         | LifecycleError::InvalidSchema { .. }
         | LifecycleError::InvalidSortColumn { .. }
-        | LifecycleError::InvalidKey { .. }
+        | LifecycleError::InvalidColumnRole { .. }
         | LifecycleError::TypeChange { .. }
         | LifecycleError::StreamExists { .. }
         | LifecycleError::DeletionPending { .. }

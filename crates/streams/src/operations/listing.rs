@@ -6,7 +6,7 @@ use std::path::Path;
 use streamcast_config::{BrokerConfig, StreamConfig};
 use streamcast_journal::JournalAccess;
 use streamcast_lake::{LogStatusReport, MetadataStore};
-use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, json};
+use streamcast_proto::{ColumnRoles, DiagnosticDisplayExt as _, JournalStreamMetadata, json};
 
 use super::context::{StreamOperations, declarations};
 use super::error::not_found;
@@ -110,7 +110,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         let mut details = StreamDetails {
             summary,
             validator: validator.transpose()?.flatten(),
-            key: Vec::new(),
+            roles: ColumnRoles::default(),
             retention_us: None,
             retention_bytes: None,
             pending_floor: None,
@@ -126,7 +126,8 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         let report = self.root.report(name)?;
         (details.retention_us, details.retention_bytes) = (report.retention.max_age_us, report.retention.max_bytes);
         (details.unsealed_rows, details.unpublished_rows) = (report.unsealed_rows, report.unpublished_rows);
-        (details.key, details.pending_floor) = (report.key, report.pending_floor);
+        details.roles = report.roles;
+        details.pending_floor = report.pending_floor;
         details.logs = report.logs.into_iter().map(log_details).collect();
         Ok(details)
     }

@@ -8,6 +8,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use streamcast_proto::ColumnRoles;
 
 /// Result of `streams`, sorted by name.
 #[derive(Debug, Serialize, Deserialize)]
@@ -89,9 +90,8 @@ pub struct StreamDetails {
     pub summary: StreamSummary,
     /// The CEL expression that every row must satisfy.
     pub validator: Option<String>,
-    /// Key columns; empty if the stream has no key.
-    #[serde(default)]
-    pub key: Vec<String>,
+    #[serde(flatten)]
+    pub roles: ColumnRoles,
     pub retention_us: Option<i64>,
     pub retention_bytes: Option<u64>,
     /// Rows below this offset have expired and await deletion.
@@ -175,7 +175,8 @@ pub struct MigratedStream {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AlteredStream {
     pub name: String,
-    pub key: Vec<String>,
+    #[serde(flatten)]
+    pub roles: ColumnRoles,
     pub validator: Option<String>,
     /// The version that the request gave the validator; `None` if it left the validator as it was.
     pub validator_version: Option<u64>,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 use streamcast_auth::AuthAction;
-use streamcast_proto::json;
+use streamcast_proto::{ColumnRolesUpdate, json};
 
 use super::admin_error::{AdminError, InvalidAdminRequest};
 
@@ -41,7 +41,7 @@ pub enum AdminRequest {
     Create(CreateStreamArgs),
     /// Changes a stream's schema or sort order.
     Migrate(MigrateArgs),
-    /// Changes a stream's key or validator.
+    /// Changes a stream's column roles or validator.
     Alter(AlterArgs),
     /// Sets or previews a stream's retention.
     Retain(RetentionArgs),
@@ -131,9 +131,9 @@ pub struct CreateStreamArgs {
     /// Sort columns of the table.
     #[serde(default)]
     pub sort_by: Vec<String>,
-    /// Key columns for `snapshot=latest`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub key: Option<Vec<String>>,
+    /// The key, the event-time column and the unique columns.
+    #[serde(flatten)]
+    pub roles: ColumnRolesUpdate,
     /// A CEL expression that every row must satisfy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub validator: Option<String>,
@@ -168,9 +168,9 @@ pub struct MigrateArgs {
 pub struct AlterArgs {
     /// Stream name.
     pub stream: String,
-    /// The new key columns; an empty list removes the key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub key: Option<Vec<String>>,
+    /// The new key, event-time column and unique columns.
+    #[serde(flatten)]
+    pub roles: ColumnRolesUpdate,
     /// The new validator; `null` removes it.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub validator: Option<Option<String>>,
@@ -339,6 +339,7 @@ mod tests {
             ("delete", ""),
             ("delete", r#"["s"]"#),
             ("delete", r#"{"stream":"s","force":true}"#),
+            ("alter", r#"{"stream":"s","time":"at","times":"at"}"#),
             ("create", r#"{"stream":"s","schema":{"properties":{"a":{},"a":{}}}}"#),
         ] {
             let error = AdminRequest::parse(operation, body.as_bytes()).expect_err(body);

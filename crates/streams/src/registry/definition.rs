@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use streamcast_proto::json::JsonValue;
-use streamcast_proto::{Schema, resolve_stream_key};
+use streamcast_proto::{ColumnRolesUpdate, Schema};
 
 use super::api_error::ControlApiError;
 use super::profile::StorageProfile;
@@ -49,8 +49,8 @@ pub struct StreamDefinition {
     pub schema: JsonValue,
     /// Columns by which the Iceberg tables are sorted.
     pub sort_by: Vec<String>,
-    /// Key columns for `snapshot=latest`; `None` keeps the stream's stored key.
-    pub key: Option<Vec<String>>,
+    /// The key, event-time column and unique columns that the declaration sets.
+    pub roles: ColumnRolesUpdate,
     /// Name of a storage profile in the broker's configuration.
     pub storage_profile: String,
     /// Whether the stream must already exist or is created when it is first started.
@@ -122,8 +122,14 @@ impl StreamDefinition {
             ),
             ("limits", JsonValue::Object(limits.into())),
         ]);
-        if let (JsonValue::Object(members), Some(key)) = (&mut declaration, &self.key) {
-            members.push(("key".to_owned(), names(key)));
+        let roles = [
+            ("key", self.roles.key.as_deref().map(names)),
+            ("time", self.roles.time.as_ref().map(|column| column.as_deref().map_or(JsonValue::Null, text))),
+            ("unique", self.roles.unique.as_deref().map(names)),
+            ("unique_window_us", self.roles.unique_window_us.map(JsonValue::Int)),
+        ];
+        if let JsonValue::Object(members) = &mut declaration {
+            members.extend(roles.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))));
         }
         declaration
     }
@@ -156,9 +162,12 @@ impl StreamDefinition {
 }
 
 /// The JSON keys of a stream declaration. Adding one requires a new format version of the journal, because
-/// older brokers would report stored declarations as corrupt. `key` is only stored if it was given.
-const KEYS: [&str; 10] = [
+/// older brokers would report stored declarations as corrupt. The column roles are only stored if given.
+const KEYS: [&str; 13] = [
     "key",
+    "time",
+    "unique",
+    "unique_window_us",
     "schema",
     "sort_by",
     "storage_profile",
@@ -194,7 +203,7 @@ impl StreamDefinitionParser<'_> {
         };
         Some(StreamDefinition {
             sort_by: self.sort_by(compiled.as_ref())?,
-            key: self.key(compiled.as_ref())?,
+            roles: self.roles(compiled.as_ref())?,
             storage_profile: storage_profile.clone(),
             initialization: self.initialization()?,
             exactly_once: self.flag("exactly_once", false)?,
@@ -215,9 +224,21 @@ impl StreamDefinitionParser<'_> {
         parse_names(found).filter(|columns| schema.is_none_or(|schema| schema.invalid_sort_column(columns).is_none()))
     }
 
-    fn key(&self, schema: Option<&Schema>) -> Option<Option<Vec<String>>> {
-        let Some(found) = self.get("key") else { return Some(None) };
-        parse_names(found).filter(|columns| resolve_stream_key(columns, schema).is_ok()).map(Some)
+    fn roles(&self, schema: Option<&Schema>) -> Option<ColumnRolesUpdate> {
+        let mut roles = ColumnRolesUpdate::default();
+        let JsonValue::Object(members) = self.body else { return None };
+        for (key, value) in members {
+            match (key.as_str(), value) {
+                ("key", _) => roles.key = Some(parse_names(value)?),
+                ("unique", _) => roles.unique = Some(parse_names(value)?),
+                ("time", JsonValue::Null) => roles.time = Some(None),
+                ("time", JsonValue::String(column)) => roles.time = Some(Some(column.clone())),
+                ("unique_window_us", JsonValue::Int(window_us)) => roles.unique_window_us = Some(*window_us),
+                ("time" | "unique_window_us", _) => return None,
+                _ => {}
+            }
+        }
+        (schema.is_none() || roles.initial().check(schema).is_ok()).then_some(roles)
     }
 
     fn initialization(&self) -> Option<StreamCreationPolicy> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use streamcast_proto::{ColumnHistory, RetentionPolicy, Schema, is_s3_uri, json};
+use streamcast_proto::{ColumnHistory, ColumnRoles, RetentionPolicy, Schema, is_s3_uri, json};
 use streamcast_store::join_uri;
 
 use crate::owner::OwnerFencingToken;
@@ -30,9 +30,9 @@ pub struct StreamMetadata {
     /// File name of the Parquet manifest with the statistics of finished logs, relative to this version.
     #[serde(default)]
     pub manifest: Option<String>,
-    /// Key columns, by which snapshots group rows; empty if the stream has no key.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub key: Vec<String>,
+    /// The stream's key, event-time column and unique columns.
+    #[serde(flatten, serialize_with = "ColumnRoles::serialize_sparse")]
+    pub roles: ColumnRoles,
     /// Age and size limits of the stream.
     #[serde(flatten)]
     pub retention: RetentionPolicy,
@@ -234,7 +234,7 @@ impl StreamMetadata {
             sealed_logs: Vec::new(),
             live_log,
             manifest: None,
-            key: Vec::new(),
+            roles: ColumnRoles::default(),
             retention: RetentionPolicy::default(),
             pending: None,
             retirement: None,

@@ -44,6 +44,12 @@ pub(crate) struct StreamDetailsResponseDoc {
     schema: Option<Map<String, Value>>,
     /// Key columns for `snapshot=latest`; empty if the stream has no key.
     key: Vec<String>,
+    /// The event-time column, if the stream has one.
+    time: Option<String>,
+    /// Columns by which duplicate rows are dropped; empty if they are stored.
+    unique: Vec<String>,
+    /// Seconds for which a stored row makes its duplicates be dropped.
+    unique_window_s: Option<f64>,
     /// Only in the response that creates the stream: the parts of its schema that are not enforced, if any.
     #[schema(required = false)]
     warnings: Vec<String>,
@@ -68,9 +74,14 @@ pub(crate) struct CreateStreamRequestDoc {
     schema: Option<Map<String, Value>>,
     #[schema(max_items = 16)]
     key: Option<Vec<String>>,
+    time: Option<String>,
+    unique: Option<Vec<String>>,
+    #[serde(rename = "uniqueWindowS")]
+    #[schema(nullable = false)]
+    unique_window_s: Option<f64>,
 }
 
-/// Request to replace or remove either a stream's validator or its key.
+/// Request to replace or remove either a stream's validator or the roles of its columns.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = StreamChange)]
@@ -78,6 +89,11 @@ pub(crate) struct UpdateStreamRequestDoc {
     validator: Option<String>,
     #[schema(max_items = 16)]
     key: Option<Vec<String>>,
+    time: Option<String>,
+    unique: Option<Vec<String>>,
+    #[serde(rename = "uniqueWindowS")]
+    #[schema(nullable = false)]
+    unique_window_s: Option<f64>,
 }
 
 /// Response to an accepted request to delete a stream.

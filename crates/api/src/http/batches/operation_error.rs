@@ -28,7 +28,11 @@ pub(super) fn translate(error: ServiceError) -> RequestError {
         | ServiceError::ReservedName { .. }
         | ServiceError::ForeignStream { .. } => (Invalid, "invalid_name"),
         ServiceError::Rejected(Rejected::ValidatorColumn { .. }) => (Invalid, "invalid_validator"),
-        ServiceError::InvalidKey { .. } => (Invalid, "invalid_key"),
+        ServiceError::InvalidColumnRole { source, .. } => match source.setting() {
+            "key" => (Invalid, "invalid_key"),
+            "time" => (Invalid, "invalid_time"),
+            _ => (Invalid, "invalid_unique"),
+        },
         ServiceError::Schema { .. } | ServiceError::Table { .. } => (Unprocessable, "invalid_schema"),
         ServiceError::Rejected(
             Rejected::Configured(_)

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::header::LOCATION;
 use axum::http::{HeaderValue, StatusCode};
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
+use streamcast_proto::ColumnRolesUpdate;
 use streamcast_proto::json::parse_unique;
 use streamcast_streams::{
     AlterArgs, AlteredStream, CreateStreamArgs, CreatedStream, DeleteMode, DurableStream, ErrorKind, IfExists,
@@ -70,7 +72,7 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
     let name = match members.shift_remove("name") {
         Some(Value::String(name)) => name,
         None => {
-            reject_members_except(&members, &["validator", "schema", "key"])?;
+            reject_members_except(&members, &["validator", "schema", "key", "time", "unique", "uniqueWindowS"])?;
             return Err(RequestError::invalid("name is missing").into());
         }
         Some(_) => return Err(RequestError::invalid("name must be a string").into()),
@@ -93,7 +95,7 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
             .into());
         }
     };
-    let key = members.shift_remove("key").map(key_columns).transpose()?;
+    let roles = take_roles(&mut members)?;
     reject_unknown_members(&members)?;
     if !is_valid_stream_name(&name) {
         let rule = "a stream name must start with a letter or digit, contain only letters, digits, '_', '.' and '-', have at \
@@ -106,7 +108,7 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
     let args = CreateStreamArgs {
         stream: name.clone(),
         schema,
-        key,
+        roles,
         validator: validator.clone(),
         ..CreateStreamArgs::default()
     };
@@ -129,19 +131,20 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
     })
 }
 
-/// Handles `PATCH /v1/streams/{stream}`, which replaces or removes either the validator or the key.
+/// Handles `PATCH /v1/streams/{stream}`, which replaces or removes either the validator or column roles.
 pub(crate) async fn change(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     let stream = find_managed(&request)?;
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
     let body = read_small_body(&request, body, MAX_STREAM_BODY_BYTES).await?;
     recheck.check(&stream.served.name)?;
     let mut members = parse_json_object(&body)?;
-    if let Some(key) = members.shift_remove("key") {
+    let roles = take_roles(&mut members)?;
+    if roles != ColumnRolesUpdate::default() {
         if members.contains_key("validator") {
-            return Err(RequestError::invalid("change key and validator in separate requests").into());
+            return Err(RequestError::invalid("change the validator and other settings in separate requests").into());
         }
         reject_unknown_members(&members)?;
-        let args = AlterArgs { key: Some(key_columns(key)?), ..AlterArgs::default() };
+        let args = AlterArgs { roles, ..AlterArgs::default() };
         alter(&request, &stream, OperationPool::Storage(&stream), args).await?;
         let stream = request.service.find(&stream.id)?;
         return Ok(response::json(StatusCode::OK, view(&stream).to_string()));
@@ -204,11 +207,26 @@ pub(crate) async fn delete(request: BatchApiRequestParts, body: Body) -> Handler
     Ok(response::json(StatusCode::ACCEPTED, response.to_string()))
 }
 
-fn key_columns(value: Value) -> Result<Vec<String>, RequestError> {
-    let columns: Result<Option<Vec<String>>, _> = serde_json::from_value(value);
-    let invalid =
-        |_| RequestError::new(ErrorKind::Invalid, "invalid_key", "key must be an array of column names, or null");
-    columns.map(Option::unwrap_or_default).map_err(invalid)
+/// Removes the members that set column roles from a request body. `null` removes a role.
+fn take_roles(members: &mut Map<String, Value>) -> Result<ColumnRolesUpdate, RequestError> {
+    fn take<T: DeserializeOwned>(
+        members: &mut Map<String, Value>,
+        name: &str,
+        code: &'static str,
+        expected: &str,
+    ) -> Result<Option<T>, RequestError> {
+        let value = members.shift_remove(name).map(serde_json::from_value).transpose();
+        value.map_err(|_| RequestError::new(ErrorKind::Invalid, code, format!("{name} must be {expected}")))
+    }
+    let columns = "an array of column names, or null";
+    let window_s: Option<f64> = take(members, "uniqueWindowS", "invalid_unique", "a number of seconds")?;
+    Ok(ColumnRolesUpdate {
+        key: take(members, "key", "invalid_key", columns)?.map(Option::unwrap_or_default),
+        time: take(members, "time", "invalid_time", "a column name, or null")?,
+        unique: take(members, "unique", "invalid_unique", columns)?.map(Option::unwrap_or_default),
+        // The cast saturates, and the range is checked with the other settings.
+        unique_window_us: window_s.map(|seconds| (seconds * 1e6).round() as i64),
+    })
 }
 
 fn validator(value: Value) -> Result<Option<String>, RequestError> {
@@ -288,6 +306,9 @@ fn view_with(stream: &DurableStream, validator: Option<&str>, version: u64) -> V
         "validator": validator,
         "validatorVersion": version,
         "schema": stream.schema_document(),
-        "key": served.key(),
+        "key": served.roles.key,
+        "time": served.roles.time,
+        "unique": served.roles.unique,
+        "uniqueWindowS": served.roles.unique_window_us.map(|window_us| window_us as f64 / 1e6),
     })
 }

@@ -47,6 +47,15 @@ pub(crate) struct DeclareStreamRequestDoc {
     /// Key columns for `snapshot=latest`. If absent, the stream keeps its stored key.
     #[schema(required = false, max_items = 16)]
     key: Vec<String>,
+    /// The event-time column, or null for none. If absent, the stream keeps its stored setting.
+    #[schema(required = false)]
+    time: Option<String>,
+    /// Columns by which duplicate rows are dropped. If absent, the stream keeps its stored ones.
+    #[schema(required = false)]
+    unique: Vec<String>,
+    /// Microseconds for which a stored row makes its duplicates be dropped; at first 10 minutes.
+    #[schema(required = false, minimum = 1_000)]
+    unique_window_us: i64,
     /// Whether the stream must already exist (`open_existing`) or is created when it is first started.
     #[schema(required = false, default = "open_existing", schema_with = initialization)]
     initialization: String,

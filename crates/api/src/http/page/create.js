@@ -138,6 +138,9 @@ class CreatePage {
     const options = { sort_by: splitColumns(byId("create-sort").value), exactly_once: byId("create-once").checked };
     const key = splitColumns(byId("create-key").value);
     if (key.length) options.key = key;
+    const time = byId("create-time").value.trim(), unique = splitColumns(byId("create-unique").value);
+    if (time) options.time = time;
+    if (unique.length) options.unique = unique;
     this.running = true;
     this.validate();
     // The list may be seconds old.

@@ -84,7 +84,7 @@ class StreamDetails {
     const denial = session.adminDenialReason("control.read", info.name);
     const columns = describeColumns(info.orderedSchema);
     this.columns.update(columns, ({ name }) => name, info.orderedSchema === undefined ? `Showing the columns ${denial}.` : "No schema. Rows may be any JSON object.");
-    const roles = [["key:", info.key], ["sorted by", info.sort_by]].filter(([, names]) => names?.length);
+    const roles = [["key:", info.key], ["time:", info.time && [info.time]], ["unique:", info.unique], ["sorted by", info.sort_by]].filter(([, names]) => names?.length);
     setText(byId("columns-aside"), roles.map(([role, names]) => `${role} ${names.join(", ")}`).join(" · "));
     setDetails(byId("storage-details"), isDurable ? this.storageEntries(info, live) : [["Rows", "sent to connected subscribers and not stored"]]);
     byId("logs").hidden = !isDurable;

@@ -11,7 +11,10 @@ use streamcast_journal::{
     Command, JOURNAL_FILE, Journal, JournalAccess, JournalError, JournalHandle, JournalSettings,
     LostAcknowledgedOffsetRange, ROOT_LOCK_FILE, open_journal, open_journal_for_repair,
 };
-use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, RetentionUpdate, Schema, check_durable_name};
+use streamcast_proto::{
+    ColumnRoles, ColumnRolesUpdate, DiagnosticDisplayExt as _, JournalStreamMetadata, RetentionUpdate, Schema,
+    check_durable_name,
+};
 use streamcast_sys::now_us;
 use streamcast_table::{LiveLogMetadata, RetiredStreamMetadata, StreamMetadata};
 
@@ -370,15 +373,18 @@ impl<J: JournalAccess> DataRoot<J> {
         outcome
     }
 
-    /// Stores a stream's key columns, which the caller has checked against its schema. An empty list removes the key.
+    /// Stores the roles of a stream's columns, which the caller has checked against its schema. The stream must not be
+    /// served.
     ///
     /// # Errors
-    /// Fails if the metadata is missing or cannot be written.
-    pub fn set_key(&mut self, stream: &str, columns: &[String]) -> Result<(), LifecycleError> {
-        let change = |metadata: &mut StreamMetadata| metadata.key = columns.to_vec();
+    /// Fails if the metadata is missing, or it or the journal cannot be written.
+    pub fn set_roles(&mut self, stream: &str, roles: &ColumnRoles) -> Result<(), LifecycleError> {
+        let change = |metadata: &mut StreamMetadata| metadata.roles = roles.clone();
         self.change_metadata(stream, |root| {
             root.run(async |context| update_metadata(&context.storage.metadata_store(stream), stream, change).await)
-        })
+        })?;
+        let (record, _) = self.load_stream(stream)?;
+        Ok(reconciliation::copy_unique_key(&mut self.journal, &record, roles).map(drop)?)
     }
 
     /// Returns what a retention pass would do now if `update` were applied to the stored policy.
@@ -524,7 +530,7 @@ impl<J: JournalAccess> DataRoot<J> {
         MetadataInitOptions {
             published: self.streams.get(&record.name).and_then(|chosen| chosen.published.as_deref()),
             retention: RetentionUpdate::default(),
-            key: None,
+            roles: ColumnRolesUpdate::default(),
             table: self.lake.table_location(record),
             first_ts_us: self.lake.first_ts_us(record),
             has_missing_files: self.lake.has_missing_files(record),

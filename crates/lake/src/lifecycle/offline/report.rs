@@ -1,7 +1,7 @@
 //! Stream status reports and one-shot maintenance for offline commands.
 
 use streamcast_journal::{Command, JournalAccess};
-use streamcast_proto::{JournalStreamMetadata, RetentionPolicy, RetentionUpdate};
+use streamcast_proto::{ColumnRoles, JournalStreamMetadata, RetentionPolicy, RetentionUpdate};
 
 use super::data_root::{DataRoot, OfflineDataRoot};
 use crate::catalog::LogFileListView;
@@ -19,8 +19,8 @@ pub struct StreamStatusReport {
     pub end_offset: i64,
     /// Time of the retirement in Unix microseconds, if the stream is retired.
     pub retired_us: Option<i64>,
-    /// Key columns of the stream; empty if it has no key.
-    pub key: Vec<String>,
+    /// The stream's key, event-time column and unique columns.
+    pub roles: ColumnRoles,
     /// Age and size limits of the stream.
     pub retention: RetentionPolicy,
     /// Retention floor below which files await deletion, if any do.
@@ -123,7 +123,7 @@ impl<J: JournalAccess> DataRoot<J> {
             stream_id: record.stream_id.clone(),
             end_offset: record.end_offset,
             retired_us: metadata.retirement.as_ref().map(|retirement| retirement.at),
-            key: metadata.key.clone(),
+            roles: metadata.roles.clone(),
             retention: metadata.retention,
             pending_floor: metadata.pending.as_ref().map(|pending| pending.floor),
             unsealed_rows: backlog(known.map(|files| files.sealed_end)),

@@ -144,6 +144,7 @@ pub(crate) async fn open_finished_log(
         schema_canonical: schema.canonical().to_owned(),
         sort_by: log.sort_by.clone().unwrap_or_default(),
         exactly_once: false,
+        unique: None,
         first_offset: log.start_offset,
         floor: None,
         end_offset: log.end_offset,

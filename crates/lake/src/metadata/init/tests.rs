@@ -106,6 +106,7 @@ fn record(name: &str) -> JournalStreamMetadata {
                 .to_owned(),
         sort_by: vec!["z".to_owned()],
         exactly_once: false,
+unique: None,
         first_offset: 1,
         floor: None,
         end_offset: 1,
