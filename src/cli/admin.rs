@@ -242,10 +242,24 @@ impl BrokerConnection {
         body: &Value,
         progress: &dyn Fn(Value),
     ) -> Result<T, AdminCallError> {
-        match self.block_on(self.client.admin(operation, body, progress)).map_err(AdminCallError::Transport)? {
-            AdminOutcome::Succeeded(result) => decode(result),
-            AdminOutcome::Failed(error) => Err(AdminCallError::Operation(decode(error)?)),
-        }
+        decode_outcome(self.block_on(self.client.admin(operation, body, progress)))
+    }
+
+    /// Runs one operation that takes binary `data`.
+    pub(crate) fn call_with_data<T: DeserializeOwned>(
+        &self,
+        request: AdminRequest,
+        data: &[u8],
+    ) -> Result<T, AdminCallError> {
+        let (operation, body) = request.into_parts();
+        decode_outcome(self.block_on(self.client.admin_with_data(&operation, &body, data)))
+    }
+}
+
+fn decode_outcome<T: DeserializeOwned>(outcome: Result<AdminOutcome, ClientError>) -> Result<T, AdminCallError> {
+    match outcome.map_err(AdminCallError::Transport)? {
+        AdminOutcome::Succeeded(result) => decode(result),
+        AdminOutcome::Failed(error) => Err(AdminCallError::Operation(decode(error)?)),
     }
 }
 
@@ -266,21 +280,6 @@ pub(crate) enum AdminCallError {
 }
 
 impl AdminCallError {
-    /// Whether the operation may have run although no result arrived.
-    pub(crate) fn is_outcome_unknown(&self) -> bool {
-        use ClientError::{ConnectionLost, Http, NoResponse, Protocol, TimedOut};
-        matches!(
-            self,
-            Self::Transport(
-                ConnectionLost(_)
-                    | NoResponse
-                    | Protocol(_)
-                    | TimedOut { .. }
-                    | Http(HttpStatusError::Other(502 | 504))
-            )
-        )
-    }
-
     /// Prints the error and returns the matching exit status.
     pub(crate) fn report(self) -> CliExitCode {
         let error = match self {

@@ -57,7 +57,7 @@ pub(crate) enum CliError {
     InterruptedOutput,
 
     #[error("aborted by a second signal")]
-    #[diagnostic(code(ingest_aborted), help("Run `show` and compare the next offset to see which rows were loaded."))]
+    #[diagnostic(code(ingest_aborted), help("Run the command again. It skips the files if they were loaded."))]
     IngestAborted,
 
     #[error("--ca needs a wss:// or https:// URL")]
@@ -122,9 +122,6 @@ pub(crate) enum CliError {
     #[error("cannot connect to the running broker through {}: {source}", path.display())]
     #[diagnostic(code(admin_socket), help("Run the command as the broker's user or as root, or pass --url."))]
     AdminSocket { path: PathBuf, source: io::Error },
-    #[error("{}: row {row} fails the stream's validator: {reason}", path.display())]
-    #[diagnostic(code(ingest_row_rejected), help("Correct or remove the row, or change the validator."))]
-    RowRejected { path: PathBuf, row: u64, reason: String },
     #[error("no broker is serving {}", .0.display())]
     #[diagnostic(code(upgrade_refused))]
     BrokerNotRunning(PathBuf),
@@ -143,9 +140,6 @@ pub(crate) enum CliError {
     #[error("one erasure takes at most {0} offsets")]
     #[diagnostic(code(invalid_option))]
     TooManyOffsets(u64),
-    #[error("cannot load rows into stream {stream:?}: it is {state}")]
-    #[diagnostic(code(stream_not_loadable), help("`ingest` needs a durable stream that the broker is serving."))]
-    NotLoadable { stream: String, state: streamcast_streams::StreamState },
     #[error("refusing to run the demo on {0}, because it has no authentication")]
     #[diagnostic(code(demo_insecure_listen), help("Listen on 127.0.0.1, or accept the risk with --insecure."))]
     InsecureDemo(SocketAddr),

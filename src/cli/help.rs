@@ -13,7 +13,7 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 4] = [
         "Manage streams, with or without a running broker",
         &["create", "streams", "show", "ingest", "migrate", "alter", "retain", "flush", "retire", "revive", "delete"],
     ),
-    ("Operate a broker", &["connections", "publishers", "erase", "cluster", "keys", "backup", "upgrade"]),
+    ("Operate a broker", &["connections", "publishers", "erase", "amend", "cluster", "keys", "backup", "upgrade"]),
     ("Diagnose and recover", &["doctor", "schema", "restore", "maintain", "accept-loss"]),
 ];
 

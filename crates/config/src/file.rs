@@ -63,6 +63,7 @@ struct TopLevelTomlKeys {
     disk_low_bytes: Option<BoundedBytes<0, { 1 << 50 }>>,
     disk_reserve_bytes: Option<BoundedBytes<0, { 1 << 40 }>>,
     transport_max_bytes: Option<BoundedBytes<1, MAX_TRANSPORT_BYTES>>,
+    max_unique_keys: Option<BoundedInt<2, { u32::MAX as u64 }>>,
     max_row_bytes: Option<BoundedBytes<64, { 1 << 30 }>>,
     keepalive_ping_s: Option<WholeSeconds<86_400>>,
     keepalive_timeout_s: Option<WholeSeconds<86_400>>,
@@ -139,6 +140,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
         io: top.io,
         busy_poll: top.busy_poll.unwrap_or(default.busy_poll),
         transport_max_bytes: top.transport_max_bytes.map_or(default.transport_max_bytes, BoundedInt::as_u32),
+        max_unique_keys: top.max_unique_keys.map_or(default.max_unique_keys, BoundedInt::as_u32),
         max_row_bytes: top.max_row_bytes.map_or(default.max_row_bytes, BoundedInt::as_u32),
         keepalive: KeepaliveConfig {
             ping: top.keepalive_ping_s.map_or(default.keepalive.ping, WholeSeconds::get),

@@ -40,6 +40,8 @@ pub struct BrokerConfig {
     pub transport_max_bytes: u32,
     /// Maximum size of the message that delivers a row to a subscriber, in bytes. Larger rows are refused.
     pub max_row_bytes: u32,
+    /// Maximum number of unique keys that one stream remembers.
+    pub max_unique_keys: u32,
     /// WebSocket ping interval and pong timeout.
     pub keepalive: KeepaliveConfig,
     /// Path of the statistics endpoint (docs/reference/http-api.md, "Statistics").
@@ -104,7 +106,7 @@ impl BrokerConfig {
         }
         differing! {
             relays,
-            listen, root, published, disk, cores, transport_max_bytes, max_row_bytes, keepalive, stats, group_rows, compression,
+            listen, root, published, disk, cores, transport_max_bytes, max_row_bytes, max_unique_keys, keepalive, stats, group_rows, compression,
             max_connections, memory, reader_threads, stop_timeout, insecure, auth, tls, log, registry, control_listen,
             s3, lake, replication, query, quotas, io, allow_origins, unix_socket, unix_socket_mode,
             busy_poll
@@ -124,6 +126,7 @@ impl Default for BrokerConfig {
             busy_poll: false,
             transport_max_bytes: 1 << 20,
             max_row_bytes: 1 << 20,
+            max_unique_keys: 4_000_000,
             keepalive: KeepaliveConfig::default(),
             stats: StatsEndpoint::At("/stats".to_owned()),
             group_rows: 10_000,

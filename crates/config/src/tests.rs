@@ -56,6 +56,7 @@ fn every_key_is_parsed() {
         background_cores = "all"
         transport_max_bytes = 0x10_0000
         max_row_bytes = "2MiB"
+        max_unique_keys = 9
         keepalive_ping_s = 5
         keepalive_timeout_s = 3
         stats = "/s/t"
@@ -131,6 +132,7 @@ fn every_key_is_parsed() {
         },
         transport_max_bytes: 1 << 20,
         max_row_bytes: 2 << 20,
+        max_unique_keys: 9,
         keepalive: KeepaliveConfig { ping: Duration::from_secs(5), timeout: Duration::from_secs(3) },
         stats: StatsEndpoint::At("/s/t".into()),
         group_rows: 5,

@@ -21,6 +21,7 @@ use crate::admin::transaction::TransactionRole;
 use crate::admin::view::{JournalView, StreamAdminMetadataSnapshot};
 use crate::replication::commit_log::ReplicationLink;
 use crate::storage::database::JOURNAL_FILE;
+use crate::storage::loads;
 use crate::storage::receipts::IdempotencyReceiptCounter;
 use crate::storage::root_lock::DataRootLock;
 use crate::storage::{database, eviction, holes, receipts, stream_records};
@@ -282,6 +283,7 @@ impl JournalAccess for Journal {
             link: &mut self.link,
             role: TransactionRole::Local,
             max_batch_bytes: self.settings.max_batch_bytes,
+            max_unique_keys: self.settings.max_unique_keys,
             writer: None,
         };
         let outcome = context.apply(command);
@@ -333,6 +335,9 @@ pub(super) fn init_row_state(
     );
     let ends_with_row = rows_end == record.end_offset;
     shared.note_stored_row(connection.query_row(&sql, (record.id, ends_with_row), |row| row.get(0))?);
+    for load in loads::read(connection, record.id, i64::MIN)?.into_iter().filter(|load| load.is_backfill) {
+        shared.backfills.add(load.offsets);
+    }
     shared.set_offset_gaps(holes::gaps(connection, record.id)?);
     shared.gap_end.store(holes::gap_end(connection, record.id)?, std::sync::atomic::Ordering::Relaxed);
     Ok(())

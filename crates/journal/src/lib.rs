@@ -88,7 +88,7 @@
 //!     insert: None,
 //! };
 //! writer.sender().send(WriterJob::Append(append)).expect("the writer is running");
-//! assert_eq!(outcomes.recv()?, AppendOutcome::Ok { prior: Vec::new(), first: 1, count: 2 });
+//! assert_eq!(outcomes.recv()?, AppendOutcome::Ok { prior: Vec::new(), first: 1, count: 2, dropped: Vec::new() });
 //! writer.stop(Duration::from_secs(30))?;
 //!
 //! let mut rows = Vec::new();
@@ -109,6 +109,7 @@ mod round_robin;
 mod settings;
 mod storage;
 mod thread;
+mod unique;
 mod vfs;
 mod wal;
 mod writer;
@@ -118,10 +119,12 @@ mod tests;
 
 pub use admin::access::{JournalAccess, JournalHandle};
 pub use admin::adopt::{DataLossRepairPlan, RestoredStreamDescriptor};
+pub use admin::amend::ReplacementRows;
 pub use admin::command::{Command, CommandOutcome};
 pub use admin::context::{AdminJob, WriterAdminHandle};
 pub use admin::deletion::DeletedStream;
 pub use admin::erase::{CommittedRowErasure, RowErasureOutcome};
+pub use admin::load::LoadCommit;
 pub use admin::purge::{ErasedRowPurgeCursor, WalResetOutcome};
 pub use admin::registry::{DeclarationRow, OperationRow, RegistryContents};
 pub use admin::view::{JournalView, StreamAdminMetadataSnapshot};
@@ -144,9 +147,11 @@ pub use settings::JournalSettings;
 pub use storage::database::JOURNAL_FILE;
 pub use storage::eviction::WRITE_BURST_GRACE;
 pub use storage::high_watermark::{HIGH_WATERMARK_FILE, LostAcknowledgedOffsetRange, was_copied_before_upgrade};
+pub use storage::loads::LoadRecord;
 pub use storage::publisher_state::{IdempotencyReceiptRecord, PublisherMarkRecord, PublisherState, ValidatorRecord};
 pub use storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotentRequestKind};
 pub use storage::root_lock::{DataRootLock, ROOT_LOCK_FILE, ReservedDataRoot, is_file_locked};
+pub use unique::{KeyHash, UniqueKeyFilter};
 pub use vfs::fatal::StorageFaultWatch;
 pub use vfs::wal_index::open_sqlite_database;
 pub use wal::file::{

@@ -21,6 +21,8 @@ pub struct JournalSettings {
     pub max_group_bytes: usize,
     /// Maximum bytes of rows per SQL row. A larger batch is split.
     pub max_batch_bytes: usize,
+    /// Maximum number of unique keys that one stream remembers.
+    pub max_unique_keys: usize,
     /// Maximum time that a commit waits for a database lock held by another process.
     pub busy_timeout_ms: u64,
     /// Whether the writer runs on a CPU core that no shard uses.
@@ -43,6 +45,7 @@ impl Default for JournalSettings {
             max_group_rows: 10_000,
             max_group_bytes: 8 << 20,
             max_batch_bytes: 256 << 10,
+            max_unique_keys: 4_000_000,
             busy_timeout_ms: 2000,
             has_own_core: false,
             busy_poll: false,

@@ -40,6 +40,7 @@ mod collect;
 mod commit_delay;
 mod encode;
 pub(crate) mod group;
+mod hold;
 pub(crate) mod job;
 mod ownership;
 pub(crate) mod plan;
@@ -106,6 +107,7 @@ impl JournalWriter {
             queue,
             backlog,
             validating: HashMap::new(),
+            held: HashMap::new(),
             admitted: VecDeque::new(),
             ungrouped: NonGroupCommitJobQueue::new(),
             backfill: DeferredBulkPublishQueue::new(),
@@ -213,6 +215,8 @@ struct WriterThread {
     backlog: VecDeque<WriterJob>,
     /// Jobs that wait for a validator, by stream id.
     validating: HashMap<u32, ValidationQueue>,
+    /// Jobs that wait for a bulk load to be attached, by stream id.
+    held: HashMap<u32, VecDeque<WriterJob>>,
     /// Jobs that need no further validation. They are collected before `backlog`.
     admitted: VecDeque<WriterJob>,
     ungrouped: NonGroupCommitJobQueue,
@@ -429,6 +433,9 @@ impl WriterThread {
         admitted: Option<PublisherIdHolder>,
     ) {
         let state = &mut self.streams[index];
+        if let Err(error) = self.store.read_unique_keys(state) {
+            return plan.reject(append.token, append.stream, error.to_string());
+        }
         if let Some(insert) = append.insert.take() {
             let (store, stream, now_us) = (&self.store, state.id, now_us());
             let find_receipt = |key: &_| store.find_receipt(stream, key, now_us);

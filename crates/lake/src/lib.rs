@@ -29,14 +29,12 @@
 //!
 //! # Example
 //!
-//! Bulk-load a file into a new stream, then migrate the stream to a wider schema:
+//! Migrate a new stream to a wider schema:
 //!
 //! ```
 //! use streamcast_journal::{JournalSettings, open_journal};
-//! use streamcast_lake::{BulkLoadRequest, MaintenanceRuntimeSettings, OfflineDataRoot};
+//! use streamcast_lake::{MaintenanceRuntimeSettings, OfflineDataRoot};
 //! use streamcast_proto::{Schema, DurableStreamSpec};
-//! use streamcast_columnar::IngestOptions;
-//! use streamcast_table::InputFile;
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let dir = tempfile::tempdir()?;
@@ -50,18 +48,11 @@
 //!     group_commit: true,
 //! })?;
 //!
-//! let file = dir.path().join("rows.ndjson");
-//! std::fs::write(&file, "{\"id\":1}\n{\"id\":2}\n")?;
-//! let (sources, options) = ([InputFile::open(&file)?], IngestOptions::default());
 //! let mut root = OfflineDataRoot::open(&path, &MaintenanceRuntimeSettings::default())?;
-//! let request = BulkLoadRequest { stream: "trades", sources: &sources, options: &options, skip_rows: 0 };
-//! let loaded = root.ingest(&request, &mut |_progress| {})?;
-//! assert_eq!((loaded.start, loaded.end), (1, 3));
-//!
 //! let mut v2 = v1.clone();
 //! v2["properties"]["price"] = serde_json::json!({"type": ["number", "null"]});
 //! let migrated = root.migrate("trades", &Schema::compile(&v2, true)?, None)?;
-//! assert_eq!((migrated.log.as_str(), migrated.start_offset), ("trades-v2", 3));
+//! assert_eq!((migrated.log.as_str(), migrated.start_offset), ("trades-v2", 1));
 //! # Ok(())
 //! # }
 //! ```
@@ -86,13 +77,13 @@ pub use catalog::{
     CATALOG_FILE, CatalogError, LogFileListView, LogId, ParquetFileCatalog, ParquetFileEntry, ParquetFileOrigin,
 };
 pub use lifecycle::{
-    BulkLoadError, BulkLoadProgress, BulkLoadRequest, CommittedBulkLoadRange, DataLossReport, DataRoot,
-    DataRootStorageHandles, DeclaredTableLayout, JournalToTableFlusher, LifecycleError, LogFileTotals, LogStatusReport,
-    MigrationOutcome, OfflineDataRoot, OfflineStreamSettings, PublishedTableSummary, RestoreOptions, RestoreOutcome,
-    RetentionOutcome, SchemaMigrationStatus, StreamDeletionRequest, StreamFlusher, StreamLifecycleDependencies,
-    StreamStatusReport, check_migration, check_stream_deletable, check_stream_directory_owner, copy_unique_key,
-    delete_published_data, evict_finished_logs, is_journal_behind, migrate_stream, reconcile_for_serving,
-    reconcile_stream, reconcile_with_catalog, register_unserved_stream, retire_stream, set_retention,
+    DataLossReport, DataRoot, DataRootStorageHandles, DeclaredTableLayout, JournalToTableFlusher, LifecycleError,
+    LogFileTotals, LogStatusReport, MigrationOutcome, OfflineDataRoot, OfflineStreamSettings, PublishedTableSummary,
+    RestoreOptions, RestoreOutcome, RetentionOutcome, SchemaMigrationStatus, StagedLoad, StreamDeletionRequest,
+    StreamFlusher, StreamLifecycleDependencies, StreamStatusReport, check_migration, check_stream_deletable,
+    check_stream_directory_owner, copy_unique_key, delete_published_data, evict_finished_logs, is_journal_behind,
+    migrate_stream, reconcile_for_serving, reconcile_stream, reconcile_with_catalog, register_unserved_stream,
+    retire_stream, set_retention,
 };
 pub use maintenance::{
     FlushOutcome, MaintenanceError, MaintenanceRuntimeSettings, MaintenanceSettings, ReplicationBarrier,

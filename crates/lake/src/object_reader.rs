@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 
 /// Returns a Parquet source for the object at `uri`. Reads block the calling thread while the runtime of `handle`
 /// fetches the range.
-pub(super) fn object_source(store: &ObjectStoreClient, handle: Handle, uri: &str, size_bytes: u64) -> ParquetSource {
+pub(crate) fn object_source(store: &ObjectStoreClient, handle: Handle, uri: &str, size_bytes: u64) -> ParquetSource {
     ParquetSource::from_range_reader(
         uri,
         size_bytes,

@@ -88,7 +88,7 @@ pub use schema::{
 };
 pub use stream::event_time::EventTimeColumn;
 pub use stream::holes::{EmptyOffsetRange, RowErasureRecord};
-pub use stream::marks::{DedupDecision, PublisherMarkCache, PublisherSequenceMark};
+pub use stream::marks::{DedupDecision, MarkAdvance, PublisherMarkCache, PublisherSequenceMark};
 pub use stream::name::{
     CONSOLE_STREAM, DATA_ROOT_FILES, MAX_STREAM_NAME_BYTES, StreamNameError, TRASH_DIRECTORY, check_durable_name,
     check_new_durable_name, is_internal_stream,
@@ -129,8 +129,8 @@ pub use wire::publish::{
 };
 pub use wire::range::{InvalidRange, RangeParams, RangeStart};
 pub use wire::reply::{
-    PublishReply, push_bad_frame_reply, push_commit_failed_reply, push_gap_reply, push_ok_reply, push_rejected_reply,
-    truncate_detail,
+    PublishReply, push_bad_frame_reply, push_commit_failed_reply, push_gap_reply, push_ok_reply,
+    push_ok_reply_with_drops, push_rejected_reply, truncate_detail,
 };
 pub use wire::row::{
     DecodedRow, RowFrameEncoder, RowTooLarge, build_block, check_row_size, frame_bytes_below, offset_of_frame,

@@ -65,6 +65,9 @@ impl PubSubSessionHandler {
             return;
         }
         self.stop_feeds_at_until(engine, stream);
+        if block.bypasses_feeds {
+            return self.pass_load(engine, stream, block.end_offset);
+        }
         self.append(engine, stream, block);
         let erased = self.hubs[stream as usize].stream.erased.highest.load(Relaxed);
         if !block.erased_offsets.is_empty() {

@@ -267,7 +267,8 @@ mod tests {
         });
         let conn = ConnId { index: 1, generation: 1 };
         let send = || {
-            let outcomes = vec![(conn, AppendOutcome::Ok { prior: Vec::new(), first: 7, count: 1 })];
+            let outcomes =
+                vec![(conn, AppendOutcome::Ok { prior: Vec::new(), first: 7, count: 1, dropped: Vec::new() })];
             send_commit(&sender, MAX_INBOX_BYTES, vec![(3, Arc::clone(&block))], outcomes);
         };
         let take = || match inbox.take() {

@@ -12,12 +12,12 @@ use streamcast_journal::{AppendOutcome, AppendRequest, FrameRefusal, PublishFram
 use streamcast_proto::{
     BorrowedGreetingFrame, DIGEST_RUN_ID, MemberOrder, OPCODE_TEXT, PublishFrame, PublishFrameError,
     PublisherProcessIdentity, PublisherResumePositionRef, PublisherSequenceMark, RequestTarget, WebSocketCloseReason,
-    WireFormat, push_bad_frame_reply, push_commit_failed_reply, push_frame, push_gap_reply, push_ok_reply,
-    push_rejected_reply,
+    WireFormat, push_bad_frame_reply, push_commit_failed_reply, push_frame, push_gap_reply, push_rejected_reply,
 };
 use streamcast_shards::ConnId;
 use streamcast_sys::now_us;
 
+use self::ok_replies::OkReplies;
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine, text_frame};
 use crate::greeting::EncodedGreeting;
 use crate::message::{NonDurableRowBatch, SessionInboxMessage};
@@ -26,6 +26,7 @@ use crate::stream_table::{ServedStream, load_end_offset};
 mod frame;
 mod handover;
 mod live_only;
+mod ok_replies;
 mod queue_gauges;
 
 /// Small publish frames can expand greatly when their rows are re-encoded in canonical form. After this many bytes of
@@ -483,15 +484,12 @@ impl PubSubSessionHandler {
             let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { continue };
             let scratch = &mut self.scratch;
             match outcome {
-                AppendOutcome::Ok { prior, first, .. } => {
-                    let mut next = session.stream.durable().then_some(first);
-                    session.complete_oldest(scratch, |out, rows| {
-                        let count = rows - prior.len() as u32;
-                        push_ok_reply(out, &prior, next, count);
-                        next = next.map(|first| first + i64::from(count));
-                    });
+                AppendOutcome::Ok { prior, first, dropped, .. } => {
+                    let mut replies = OkReplies::new(session.stream.durable().then_some(first), &dropped);
+                    session.complete_oldest(scratch, |out, rows| replies.push(out, &prior, rows - prior.len() as u32));
                 }
-                AppendOutcome::Refused { refusals, first: mut next } => {
+                AppendOutcome::Refused { refusals, first, dropped } => {
+                    let mut replies = OkReplies::new(Some(first), &dropped);
                     session.stream.shared.metrics.refused_frames_total.fetch_add(refusals.len() as u64, Relaxed);
                     let (mut refusals, mut frame) = (refusals.into_iter().peekable(), 0);
                     session.complete_oldest(scratch, |out, rows| {
@@ -500,10 +498,7 @@ impl PubSubSessionHandler {
                                 push_rejected_reply(out, &format!("row {index}: {reason}"));
                             }
                             Some((_, FrameRefusal::Unavailable(detail))) => push_commit_failed_reply(out, &detail),
-                            None => {
-                                push_ok_reply(out, &[], Some(next), rows);
-                                next += i64::from(rows);
-                            }
+                            None => replies.push(out, &[], rows),
                         }
                         frame += 1;
                     });

@@ -1,6 +1,7 @@
 //! The sessions' side of relaying: streams whose rows come from an upstream server, and the progress messages that a
 //! downstream relay requests (docs/reference/protocol.md, "Progress").
 
+use std::ops::Range;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
@@ -57,14 +58,19 @@ impl PubSubSessionHandler {
     /// Sends a progress message to each subscriber that requested them. Runs once per second.
     pub(super) fn report_progress(&mut self, engine: &mut PubSubShardEngine) {
         let mut subscribers = std::mem::take(&mut self.progress_subscribers);
-        subscribers.retain(|&id| self.send_progress(engine, id));
+        subscribers.retain(|&id| self.send_progress(engine, id, None));
         self.progress_subscribers = subscribers;
     }
 
-    /// Queues a progress message, unless the subscriber has no greeting yet or its socket is full. Returns `false` if
-    /// the subscriber has gone.
-    pub(super) fn send_progress(&self, engine: &mut PubSubShardEngine, id: ConnId) -> bool {
-        let is_blocked = engine.is_stalled(id, Duration::ZERO);
+    /// Queues a progress message, unless the subscriber has no greeting yet or its socket is full. One that
+    /// announces a `backfill` is queued even then. Returns `false` if the subscriber has gone.
+    pub(super) fn send_progress(
+        &self,
+        engine: &mut PubSubShardEngine,
+        id: ConnId,
+        backfill: Option<Range<i64>>,
+    ) -> bool {
+        let is_blocked = backfill.is_none() && engine.is_stalled(id, Duration::ZERO);
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return false };
         if is_blocked || !session.is_attached() {
             return true;
@@ -78,6 +84,7 @@ impl PubSubSessionHandler {
             schema_start: stream.first_offset_fitting,
             retention_floor: stream.durable().then(|| stream.retention_floor.get()),
             silence_us: stream.shared.upstream.as_ref().map_or(0, |link| link.silence().as_micros() as u64),
+            backfill: backfill.map(|offsets| (offsets.start, offsets.end)),
         };
         engine.queue(id, text_frame(progress.encode().as_bytes()));
         true

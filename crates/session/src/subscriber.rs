@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use streamcast_journal::ReplayFilter;
 use streamcast_proto::{
     BorrowedGreetingFrame, CompiledFilter, ConflationKey, ConflationQueryParams, OffsetQueryParam, ParsedRowFilter,
-    ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestTarget, RowProjection, Schema, WebSocketCloseReason,
-    WireFormat,
+    RangeStart, ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestTarget, RowProjection, Schema,
+    WebSocketCloseReason, WireFormat,
 };
 use streamcast_shards::{ConnId, LaggingSubscriber, MemoryUsageGuard, ShardCommand};
 use streamcast_sys::WebSocketCloseCause;
@@ -25,6 +25,7 @@ use crate::output::{RowOutput, first_offset};
 use crate::stream_table::{ServedStream, load_end_offset};
 
 mod handover;
+mod load;
 pub(crate) mod range;
 mod replay;
 
@@ -56,6 +57,8 @@ pub struct SubscriberSession {
     range: Option<Box<RangeState>>,
     heartbeat_s: Option<u8>,
     wants_progress: bool,
+    /// Whether the subscriber asked only for new rows, with or without a snapshot.
+    skips_backfills: bool,
     phase: SubscriberPhase,
     counted: bool,
     /// Whether the subscriber was dropped and already counted as closed. The connection may stay open for a minute to
@@ -196,6 +199,9 @@ impl PubSubSessionHandler {
         stream: Arc<ServedStream>,
         mut target: RequestTarget,
     ) -> Result<(), WebSocketCloseReason> {
+        let skips_backfills = target.offset.is_none()
+            && matches!(target.range.start, None | Some(RangeStart::Snapshot))
+            && !target.progress;
         if let Some(position) = self.handover.position(id) {
             position.apply_to(&mut target);
         }
@@ -240,6 +246,7 @@ impl PubSubSessionHandler {
                 range: RangeState::new(range),
                 heartbeat_s,
                 wants_progress: progress,
+                skips_backfills,
                 phase,
                 counted: false,
                 is_dropped: false,
@@ -373,7 +380,7 @@ impl PubSubSessionHandler {
             (session.selector.clone(), session.stream.index, session.wants_progress);
         greeting.queue(engine, id, is_resumed);
         if wants_progress {
-            self.send_progress(engine, id);
+            self.send_progress(engine, id, None);
         }
         let hub = &mut self.hubs[index as usize];
         if limit.is_none() {

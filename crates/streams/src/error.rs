@@ -18,6 +18,10 @@ use crate::registry::error::StreamRegistryError;
 /// A stream cannot be opened, changed or deleted.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum ServiceError {
+    /// A load was refused.
+    #[error(transparent)]
+    #[diagnostic(transparent)]
+    Load(#[from] crate::LoadError),
     /// Error: a configuration value cannot be applied to the data root.
     #[error(transparent)]
     #[diagnostic(transparent)]

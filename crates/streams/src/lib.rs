@@ -20,6 +20,7 @@
 
 mod entries;
 mod error;
+mod load;
 mod manager;
 mod operations;
 mod registry;
@@ -47,9 +48,12 @@ pub use entries::token::CursorCodec;
 pub use entries::waiters::{CommitEvent, CommitWaiters, HTTP_SHARD_ID};
 pub use entries::write::erase::erasure_view;
 pub use entries::write::insert::{CommittedBatch, InsertBodyFormat};
-pub use entries::write::ndjson::check_ndjson_rows;
 pub use entries::write::retention::RetentionStatus;
 pub use error::ServiceError;
+pub use load::{
+    FileLoad, LoadArgs, LoadChunk, LoadError, LoadFailure, LoadInput, LoadPlan, LoadProgress, LoadReport, LoadRowsArgs,
+    LoadTarget, LoadedRows, LocalLoadTarget, load_files,
+};
 pub use manager::build::{
     ServedStreamConstructorArgs, StartupStreams, build_initial_streams, check_name, compile_schema, follower_streams,
     served_stream, stream_settings,

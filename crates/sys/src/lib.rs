@@ -13,6 +13,7 @@
 //! return only after the directory change has been fsynced.
 
 mod allocator;
+mod backfills;
 mod backoff;
 mod cgroup;
 mod clock;
@@ -40,6 +41,7 @@ mod watched;
 mod writeback;
 
 pub use allocator::{AccountingAllocator, charge_allocations};
+pub use backfills::BackfillRanges;
 pub use backoff::Backoff;
 pub use cgroup::{CgroupCpuQuota, CgroupMemoryLimit, cgroup_cpu_quota, cgroup_memory_limit};
 pub use clock::{clock_ahead_s, now_us, observe_clock, thread_cpu_time};

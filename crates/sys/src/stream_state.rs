@@ -53,6 +53,8 @@ pub struct SharedStreamState {
     /// End offset of the stream's last hole (range of offsets without rows) when the broker started serving the stream,
     /// if those offsets were skipped, for example by a restore. Otherwise 0.
     pub gap_end: AtomicI64,
+    /// Offsets of the rows that were loaded as history.
+    pub backfills: crate::BackfillRanges,
     /// Maximum number of rows that a replay may reach back; `u64::MAX` if unlimited.
     pub max_replay: AtomicU64,
     /// Current subscribers across all shards.
@@ -93,6 +95,7 @@ impl SharedStreamState {
             end_offset: AtomicI64::new(end_offset.unwrap_or(-1)),
             erased_tail: (AtomicI64::new(-1), AtomicI64::new(-1)),
             gap_end: AtomicI64::new(0),
+            backfills: Default::default(),
             max_replay: AtomicU64::new(u64::MAX),
             subscribers: AtomicI64::new(0),
             publishers: AtomicI64::new(0),

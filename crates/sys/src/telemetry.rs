@@ -53,6 +53,8 @@ pub struct StreamCounters {
     pub rows_total: AtomicU64,
     /// Publish frames answered with `bad_frame` or `rejected`.
     pub refused_frames_total: AtomicU64,
+    /// Published rows that the unique key dropped.
+    pub dropped_rows_total: AtomicU64,
     /// Largest subscriber lag in frames since the console last sampled it. Shards raise it with `fetch_max`; the
     /// console resets it with `swap(0)`.
     pub peak_lag_frames: AtomicI64,

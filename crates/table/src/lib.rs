@@ -69,6 +69,7 @@ pub use iceberg_table::{
     SnapshotExpiryResult, TableCommitResult, TableDeletionStats, TableError, TableSpec, delete_stray_data_files,
     delete_table, finish_table_deletion,
 };
+pub use ingest::check_row_sizes;
 pub use ingest::{
     BulkLoadFileReader, BulkLoadPrefetcher, IngestError, IngestWriter, InputFile, infer_schema, infer_text_schema,
 };

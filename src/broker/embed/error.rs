@@ -55,14 +55,6 @@ pub enum StreamError {
     /// A query failed. The error has a stable code.
     #[error(transparent)]
     Query(#[from] SqlError),
-    /// A load failed after it had stored some rows.
-    #[error("load failed after {rows} rows: {source}")]
-    PartialIngest {
-        /// Number of rows, from the start of the file, that are stored.
-        rows: u64,
-        /// The cause.
-        source: Box<Self>,
-    },
 }
 
 impl From<ServiceError> for StreamError {

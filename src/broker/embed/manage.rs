@@ -1,23 +1,22 @@
 //! Admin operations on a stream handle.
 
-use std::path::{Path, PathBuf};
+use std::ops::ControlFlow;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamcast_columnar::{IngestOptions, TableLayout};
+use streamcast_columnar::IngestOptions;
 use streamcast_lake::LifecycleError;
 use streamcast_proto::{ColumnRolesUpdate, RetentionUpdate, Schema};
 use streamcast_streams::{
-    AlterArgs, MigrateArgs, ServiceError, StreamRef, StreamService, check_ndjson_rows, lifecycle_error,
+    AlterArgs, FileLoad, LocalLoadTarget, MigrateArgs, ServiceError, StreamRef, StreamService, lifecycle_error,
+    load_files,
 };
-use streamcast_table::{BulkLoadFileReader, InputFile};
+use streamcast_table::InputFile;
 
 use super::error::StreamError;
 use super::handle::BrokerServices;
 use super::stream::StreamHandle;
-
-/// Size at which the JSON rows of a file are validated or committed.
-const CHUNK_BYTES: usize = 1 << 20;
 
 /// Limits beyond which a stream's oldest rows expire. The default keeps all rows.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -102,19 +101,33 @@ impl StreamHandle {
         self.run(|service, stream| service.revive(stream)).await.map(drop)
     }
 
-    /// Loads a CSV, NDJSON, Parquet or Arrow file, and returns its number of rows. The whole file is checked first.
-    /// Its rows are then committed in chunks, which subscribers receive, and between which other rows may be stored.
+    /// Loads all rows of a CSV, NDJSON, Parquet or Arrow file, or none, and returns their number. That is 0 if the stream
+    /// already has the file. In a stream with an event-time column, the rows are a backfill.
     ///
     /// # Errors
-    /// [`StreamError::PartialIngest`] if some rows were stored. After any other error none were.
+    /// Fails if the file or one of its rows is invalid. The call can be repeated after any error.
     pub async fn ingest(&self, path: impl Into<PathBuf>, options: IngestOptions) -> Result<u64, StreamError> {
         let (name, stream_id, path) = (self.name().to_owned(), self.durable_id()?, path.into());
         let served = self.served().await?;
         if served.retired.is_some() {
             return Err(StreamError::Retired(name));
         }
-        let schema = served.schema.clone().unwrap_or_else(Schema::any_object);
-        self.link.run_blocking(move |services| ingest(services, (&name, &stream_id), &schema, &path, &options)).await
+        let load = move |services: &BrokerServices| {
+            let files = &[InputFile::open(&path).map_err(lifecycle_error)?];
+            let stream = StreamRef { name: &name, stream_id: Some(&stream_id) };
+            let load = FileLoad { stream, files, options: &options, skip_rows: 0, again: false, backfill: None };
+            match load_files(&mut LocalLoadTarget::broker(&services.streams), &load, &mut |_| ControlFlow::Continue(()))
+            {
+                Ok(report) => Ok(report.loaded.rows),
+                Err(failure) => Err(match failure.error {
+                    Some(error) if error.code.as_deref() == Some("ingest_row_rejected") => {
+                        StreamError::Rejected(error.message)
+                    }
+                    error => error.map_or(StreamError::Stopped, StreamError::from),
+                }),
+            }
+        };
+        self.link.run_blocking(load).await
     }
 
     fn durable_id(&self) -> Result<String, StreamError> {
@@ -131,54 +144,5 @@ impl StreamHandle {
             Ok(operation(&services.streams, StreamRef { name: &name, stream_id: Some(&stream_id) })?)
         };
         self.link.run_blocking(run).await
-    }
-}
-
-fn ingest(
-    services: &BrokerServices,
-    (name, stream_id): (&str, &str),
-    schema: &Schema,
-    path: &Path,
-    options: &IngestOptions,
-) -> Result<u64, StreamError> {
-    let details = services.streams.show(StreamRef { name, stream_id: Some(stream_id) })?;
-    let options = &IngestOptions { max_row_bytes: details.max_row_bytes, ..options.clone() };
-    let input = InputFile::open(path).map_err(lifecycle_error)?;
-    let layout = TableLayout::new(schema).map_err(lifecycle_error)?;
-    let max_rows = details.max_append_rows.unwrap_or(u32::MAX);
-    // Passes the file to `visit` in chunks of newline-delimited JSON.
-    let for_each_chunk = |visit: &mut dyn FnMut(Vec<u8>) -> Result<(), StreamError>| {
-        for batch in BulkLoadFileReader::open(&input, options, &layout).map_err(lifecycle_error)? {
-            let (mut chunks, mut chunk, mut rows) = (Vec::new(), Vec::new(), 0);
-            let append = |row: &[u8]| {
-                if rows >= max_rows || chunk.len() >= CHUNK_BYTES {
-                    chunks.push(std::mem::take(&mut chunk));
-                    rows = 0;
-                }
-                chunk.extend_from_slice(row);
-                chunk.push(b'\n');
-                rows += 1;
-                Ok::<_, LifecycleError>(())
-            };
-            batch.map_err(lifecycle_error)?.for_each_json(&layout, append).map_err(lifecycle_error)?;
-            chunks.into_iter().chain([chunk]).filter(|chunk| !chunk.is_empty()).try_for_each(&mut *visit)?;
-        }
-        Ok::<_, StreamError>(())
-    };
-    for_each_chunk(&mut |chunk| {
-        let Some(validator) = &details.validator else { return Ok(()) };
-        check_ndjson_rows(validator, &chunk, layout.schema()).map_err(|error| {
-            let reason = error.details.as_ref().and_then(|details| details["failures"][0]["reason"].as_str());
-            StreamError::Rejected(reason.unwrap_or(&error.message).to_owned())
-        })
-    })?;
-    let mut rows = 0;
-    let loaded = for_each_chunk(&mut |chunk| {
-        rows += services.streams.append(name, stream_id, String::from_utf8_lossy(&chunk).into_owned())?.rows;
-        Ok(())
-    });
-    match loaded {
-        Err(error) if rows > 0 => Err(StreamError::PartialIngest { rows, source: Box::new(error) }),
-        loaded => loaded.map(|()| rows),
     }
 }

@@ -37,7 +37,7 @@ impl StreamHandle {
     /// # Cancel safety
     /// As [`Self::send_many`].
     pub async fn send<T: Serialize + ?Sized>(&self, row: &T) -> Result<Option<u64>, StreamError> {
-        Ok(self.send_many([row]).await?.map(|offsets| offsets.start))
+        Ok(self.send_many([row]).await?.and_then(|mut offsets| offsets.next()))
     }
 
     /// Sends rows atomically, and returns their consecutive offsets once they are durable. A live-only stream returns

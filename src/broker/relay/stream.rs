@@ -179,6 +179,7 @@ impl RelayedStream {
             link.row_delay_us.store(now_us().saturating_sub(ts_us).max(0).unsigned_abs(), Relaxed);
         }
         rows.end_offset = self.frontier().map(|frontier| frontier + rows.count() as i64);
+        rows.bypasses_feeds = self.frontier().is_some_and(|first| shared.backfills.contains(first));
         self.distribute(node, rows.clone());
         rows.frames.clear();
         rows.ends.clear();

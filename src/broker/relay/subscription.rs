@@ -228,11 +228,19 @@ impl UpstreamSubscription {
         bytes_at_report: &mut u64,
     ) -> Result<(), UpstreamError> {
         let (mut message, mut next) = (connection.next().await?, stream.frontier());
+        let backfills = &stream.served.shared.backfills;
+        // A block has either only rows of one backfill, or none.
+        let boundary_after = |offset: i64| match backfills.at_or_above(offset) {
+            Some(backfill) if backfill.start > offset => backfill.start,
+            backfill => backfill.map_or(i64::MAX, |backfill| backfill.end),
+        };
+        let mut boundary = next.map_or(i64::MAX, boundary_after);
         loop {
             let row = match message {
                 SubscriberMessage::Row(row) => row,
                 SubscriberMessage::Progress(progress) => {
                     self.link.record_contact(progress.silence_us);
+                    progress.backfill.into_iter().for_each(|(start, end)| backfills.add(start..end));
                     let total = stream.served.shared.frame_bytes_total.load(Relaxed) + rows.frames.len() as u64;
                     if std::mem::replace(bytes_at_report, total) == total && progress.rows_end <= next {
                         self.link.row_delay_us.store(0, Relaxed);
@@ -248,6 +256,10 @@ impl UpstreamSubscription {
                 // The row was erased on its way, and a progress message has overtaken it.
                 (Some(offset), Some(expected)) if offset < expected => {}
                 (Some(offset), Some(expected)) => {
+                    if offset >= boundary {
+                        stream.append(&self.node, rows);
+                        boundary = boundary_after(offset);
+                    }
                     if offset > expected {
                         stream.append(&self.node, rows);
                         stream.skip_to(&self.node, expected, offset);

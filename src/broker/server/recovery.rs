@@ -45,6 +45,7 @@ impl RecoveredRoot {
         let settings = JournalSettings {
             max_group_rows: config.group_rows,
             has_own_core: !plan.shards.contains(&plan.writer),
+            max_unique_keys: config.max_unique_keys as usize,
             busy_poll: config.busy_poll && plan.may_writer_spin(),
             checkpoint_cores: plan.background.clone(),
             ..JournalSettings::default()

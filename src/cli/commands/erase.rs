@@ -1,14 +1,23 @@
-//! The `erase` command: removes selected rows from a stream.
+//! The `erase` and `amend` commands: remove selected rows from a stream, or replace them.
 
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 
 use streamcast_client::{ApiError, ClientError, RowSelection};
-use streamcast_streams::{AdminError, AdminErrorKind, AdminRequest, StreamList, StreamState};
+use streamcast_columnar::{IngestOptions, TableLayout};
+use streamcast_lake::LifecycleError;
+use streamcast_proto::Schema;
+use streamcast_streams::{
+    AdminError, AdminErrorKind, AdminRequest, StreamDetails, StreamList, StreamState, StreamSummary,
+};
+use streamcast_table::{BulkLoadFileReader, InputFile};
 
-use crate::cli::admin::{AdminArgs, AdminTarget, BrokerConnection, ConfirmArgs, report_admin_error};
+use crate::cli::admin::{AdminArgs, AdminCallError, AdminTarget, BrokerConnection, ConfirmArgs, report_admin_error};
+use crate::cli::data_file::{DataFileArgs, open_data_file, print_warnings};
 use crate::cli::error::CliError;
-use crate::cli::exit::{CliExitCode, CliResult};
+use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples;
+use crate::cli::offline::lifecycle_failure;
 use crate::cli::options::parse_filter;
 use crate::cli::print::pluralize;
 
@@ -21,8 +30,30 @@ const MAX_OFFSETS: u64 = 100_000;
 /// storage in the background. Other rows keep their offsets.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&[r#"erase visits --where '{"user":"ann"}'"#, "erase visits --offset 7,20-29 --yes"]))]
-#[command(group = clap::ArgGroup::new("rows").required(true).args(["filter", "offsets", "ids"]))]
 pub(crate) struct EraseCommandArgs {
+    #[command(flatten)]
+    erasure: ErasureArgs,
+}
+
+/// Replace rows by corrected ones
+///
+/// Erases the selected rows and appends their replacements in one transaction, so that no reader sees both or neither.
+/// The replacements get new offsets. Nothing is changed if no row is selected. This needs a running broker.
+#[derive(Debug, clap::Args)]
+#[command(after_help = examples(&[r#"amend trades --where '{"trade_id":7}' --with corrected.ndjson"#]))]
+pub(crate) struct AmendCommandArgs {
+    #[command(flatten)]
+    erasure: ErasureArgs,
+    /// File with the replacements, in any format of `ingest`; `-` is standard input
+    #[arg(long, value_name = "FILE")]
+    with: PathBuf,
+    #[command(flatten)]
+    syntax: DataFileArgs,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("rows").required(true).args(["filter", "offsets", "ids"]))]
+struct ErasureArgs {
     /// Stream name
     name: String,
     /// Erase the rows that match this filter, a JSON object as for `subscribe` [default: none]
@@ -41,7 +72,41 @@ pub(crate) struct EraseCommandArgs {
 }
 
 /// Runs `erase` after asking for confirmation, and prints the number of erased rows.
-pub(crate) fn run(EraseCommandArgs { name, filter, offsets, ids, confirm, admin }: EraseCommandArgs) -> CliResult {
+pub(crate) fn run(args: EraseCommandArgs) -> CliResult {
+    erase(args.erasure, None)
+}
+
+/// Runs `amend` after asking for confirmation, and prints the numbers of erased and appended rows.
+pub(crate) fn run_amend(args: AmendCommandArgs) -> CliResult {
+    erase(args.erasure, Some((open_data_file(&args.with)?, args.syntax.options())))
+}
+
+/// Reads the replacements of an amendment as JSON objects with the columns of `stream`.
+fn read_replacements(stream: &StreamSummary, file: &InputFile, options: &IngestOptions) -> CliResult<Vec<String>> {
+    let schema = stream.schema.as_ref().map(|schema| Schema::compile(schema, true)).transpose();
+    let schema = schema.or_exit(CliExitCode::Broker)?.unwrap_or_else(Schema::any_object);
+    let mut rows = Vec::new();
+    let mut read = || {
+        let layout = TableLayout::new(&schema)?;
+        // One row beyond the limit is enough for the broker to refuse them.
+        for batch in BulkLoadFileReader::open(file, options, &layout)? {
+            batch?.for_each_json(&layout, |row| {
+                rows.push(String::from_utf8_lossy(row).into_owned());
+                Ok::<_, LifecycleError>(())
+            })?;
+            if rows.len() as u64 > MAX_OFFSETS {
+                break;
+            }
+        }
+        Ok(())
+    };
+    read().map_err(lifecycle_failure)?;
+    print_warnings(options);
+    Ok(rows)
+}
+
+fn erase(args: ErasureArgs, replacements: Option<(InputFile, IngestOptions)>) -> CliResult {
+    let ErasureArgs { name, filter, offsets, ids, confirm, admin } = args;
     let rows = match filter {
         Some(filter) => RowSelection::Filter(filter),
         None if ids.is_empty() => RowSelection::Offsets(expand(offsets)?),
@@ -58,6 +123,17 @@ pub(crate) fn run(EraseCommandArgs { name, filter, offsets, ids, confirm, admin 
             return Err(CliExitCode::Broker.report(&CliError::EraseWithoutBroker(config.root)));
         }
     };
+    if let Some((file, options)) = replacements {
+        let stream = broker.call::<StreamDetails>(AdminRequest::Show { stream: name.clone() }, &drop);
+        let replacements = read_replacements(&stream.map_err(AdminCallError::report)?.summary, &file, &options)?;
+        let appended = pluralize(replacements.len() as u64, "row");
+        if confirm.asks() {
+            confirm.confirm(&format!("The amendment appends {appended}. {}", question(&broker, &name, &rows)?))?;
+        }
+        let erased = broker.block_on(broker.client().amend(&name, &rows, &replacements)).map_err(report)?.erased;
+        let result = serde_json::json!({"name": name, "erased": erased, "appended": replacements.len()});
+        return admin.print(&result, |_| format!("replaced {} of {name} by {appended}", pluralize(erased, "row")));
+    }
     if confirm.asks() {
         confirm.confirm(&question(&broker, &name, &rows)?)?;
     }

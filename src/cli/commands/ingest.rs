@@ -1,36 +1,39 @@
 //! The `ingest` command: bulk-loads files into a stream.
 
-mod input;
-mod offline;
-mod online;
+mod remote;
 
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use indicatif::ProgressBar;
 use streamcast_columnar::{IngestOptions, IngestTimeZone};
-use streamcast_lake::BulkLoadRequest;
 use streamcast_proto::EpochUnit;
-use streamcast_streams::AppendedRows;
+use streamcast_streams::{
+    FileLoad, LoadFailure, LoadProgress, LoadReport, LoadTarget, LoadedRows, LocalLoadTarget, load_files,
+};
+use streamcast_table::InputFile;
 
-use crate::cli::admin::{AdminArgs, AdminTarget};
+use self::remote::RemoteLoadTarget;
+use crate::cli::admin::{AdminArgs, AdminCallError, AdminTarget};
 use crate::cli::data_file::{DataFileArgs, open_data_file, print_warnings};
+use crate::cli::data_root::ensure_data_root_exists;
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
+use crate::cli::offline::{lifecycle_failure, open_offline_root};
 use crate::cli::print::{pluralize, print_stderr};
 use crate::cli::progress::progress_bar;
 use crate::cli::runtime::{ShutdownSignals, client_runtime};
+use crate::logging::printable;
 
 /// Bulk-load Parquet, Arrow, CSV or JSON files into a stream
 ///
-/// Rows get the next offsets. A running broker also sends them to its subscribers, and slows the load so that they keep
-/// up. Files may be compressed with gzip, zip or Zstandard. They need the stream's required columns, in any order. A value
-/// that does not fit its column is refused. After a failure or a signal, the command prints which rows were loaded and how
-/// to resume. Loading a file twice duplicates its rows.
+/// All rows are loaded, at consecutive offsets, or none. A file that the stream already has is skipped, so the command
+/// can be repeated after any failure. Files may be compressed with gzip, zip or Zstandard. They need the stream's required
+/// columns, in any order. A value that does not fit its column is refused.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["ingest trades january.parquet february.csv.gz", "ingest trades march.zip --no-header --epoch-unit ms"]))]
 pub(crate) struct IngestCommandArgs {
@@ -50,7 +53,16 @@ pub(crate) struct IngestCommandArgs {
     /// Unit of plain numbers loaded into time columns: s, ms, us or ns [default: that of an epoch column]
     #[arg(long, value_name = "UNIT", value_parser = parse_epoch_unit)]
     epoch_unit: Option<EpochUnit>,
-    /// Rows to skip, to resume a failed load; skipped rows are still validated
+    /// Load files even if the stream already has them
+    #[arg(long)]
+    again: bool,
+    /// Do not send the rows to subscribers who asked only for new rows; the default if the stream has an event-time column
+    #[arg(long)]
+    backfill: bool,
+    /// Send the rows to all subscribers; the default if the stream has no event-time column
+    #[arg(long, conflicts_with = "backfill")]
+    live: bool,
+    /// Leading rows to leave out; they are still validated
     #[arg(long, value_name = "ROWS", default_value_t = 0)]
     skip_rows: u64,
     /// Print only errors and warnings
@@ -64,7 +76,7 @@ fn parse_epoch_unit(unit: &str) -> Result<EpochUnit, &'static str> {
     EpochUnit::from_format_name(&format!("epoch-{unit}")).ok_or("expected s, ms, us or ns")
 }
 
-/// Runs `ingest`. After a failure, prints which rows were loaded and how to resume.
+/// Runs `ingest`.
 pub(crate) fn run(args: IngestCommandArgs) -> CliResult {
     let target = args.admin.target()?;
     let sources = args.files.iter().map(|path| open_data_file(path)).collect::<CliResult<Vec<_>>>()?;
@@ -74,74 +86,68 @@ pub(crate) fn run(args: IngestCommandArgs) -> CliResult {
         epoch_unit: args.epoch_unit,
         ..args.syntax.options()
     };
-    let request =
-        BulkLoadRequest { stream: &args.name, sources: &sources, options: &options, skip_rows: args.skip_rows };
-    let bar = progress_bar("[{bar:30}] {percent:>3} %  {msg}", args.quiet);
-    let load = Load { request, bar, started: Instant::now(), interrupted: watch_for_interrupt()? };
-    let loaded = match &target {
-        AdminTarget::Broker(broker) => online::run(broker, &load),
+    let load = FileLoad {
+        stream: args.name.as_str().into(),
+        files: &sources,
+        options: &options,
+        skip_rows: args.skip_rows,
+        again: args.again,
+        backfill: (args.backfill || args.live).then_some(args.backfill),
+    };
+    let started = Instant::now();
+    let mut published = Ok(());
+    let report = match &target {
+        AdminTarget::Broker(broker) => run_load(&mut RemoteLoadTarget::new(broker), &load, args.quiet)?,
         AdminTarget::Offline(config) => {
-            load.with_row_limit(Some(config.max_row_bytes), |load| offline::run(config, load))
+            ensure_data_root_exists(&config.root)?;
+            let mut root = open_offline_root(config)?;
+            let report = run_load(&mut LocalLoadTarget::data_root(config, &mut root), &load, args.quiet)?;
+            published = root.flush(&args.name, false).map(drop);
+            report
         }
     };
-    load.bar.finish_and_clear();
-    let loaded = loaded?;
     print_warnings(&options);
+    for file in &report.skipped {
+        print_stderr(format_args!(
+            "warning: skipped {}, which is already loaded; --again loads it twice",
+            printable(file)
+        ));
+    }
+    let text = format!("{}: {}", args.name, loaded_text(report.loaded, started.elapsed().as_secs_f64()));
+    if let Err(error) = published {
+        print_stderr(format_args!("{text}, but the table is not up to date"));
+        return Err(lifecycle_failure(error));
+    }
     if args.quiet && !args.admin.json {
         return Ok(());
     }
-    let text = format!("{}: {}", args.name, loaded_text(loaded, load.started.elapsed().as_secs_f64()));
-    // If stdout fails, repeat the summary on stderr. Otherwise the user might assume that the load failed, and repeat
-    // it.
-    args.admin.print(&loaded, |_| text.clone()).inspect_err(|_| print_stderr(&text))
+    args.admin.print(&report, |_| text.clone()).inspect_err(|_| print_stderr(&text))
 }
 
-/// A running `ingest` command: its input, its progress bar and its shutdown flag.
-struct Load<'a> {
-    request: BulkLoadRequest<'a>,
-    bar: ProgressBar,
-    started: Instant,
-    interrupted: Arc<AtomicBool>,
-}
-
-impl Load<'_> {
-    /// Runs `run` with a copy of this load that refuses rows whose frames exceed `max_row_bytes`.
-    fn with_row_limit<T>(&self, max_row_bytes: Option<u32>, run: impl FnOnce(&Load<'_>) -> T) -> T {
-        let options = IngestOptions { max_row_bytes, ..self.request.options.clone() };
-        let request = BulkLoadRequest { options: &options, ..self.request };
-        run(&Load { request, bar: self.bar.clone(), started: self.started, interrupted: Arc::clone(&self.interrupted) })
-    }
-
-    fn is_interrupted(&self) -> bool {
-        self.interrupted.load(Relaxed)
-    }
-
-    /// Shows that `rows` are done, and `bytes` of `bytes_total` input bytes.
-    fn show_progress(&self, rows: u64, bytes: u64, bytes_total: u64) {
-        if !self.bar.is_hidden() {
-            let rate = rows as f64 / self.started.elapsed().as_secs_f64().max(1e-3);
-            self.bar.set_length(bytes_total);
-            self.bar.set_position(bytes);
-            self.bar.set_message(format!("{rows} rows, {rate:.0} rows/s"));
-        }
-    }
-
-    /// Prints which rows an incomplete load has stored. It resumes after `source_rows` rows of the file at index
-    /// `source`.
-    fn report_partial(&self, loaded: Option<AppendedRows>, (source, source_rows): (usize, u64)) {
-        self.bar.finish_and_clear();
-        let Some(AppendedRows { rows, first_offset, end_offset }) = loaded.filter(|loaded| loaded.rows > 0) else {
-            return print_stderr("nothing was loaded");
-        };
-        print_warnings(self.request.options);
-        print_stderr(format_args!("{rows} rows are loaded, offsets {first_offset} to {}", end_offset - 1));
-        if let Some(file) = self.request.sources.get(source) {
-            print_stderr(format_args!(
-                "to resume, load {} with --skip-rows {source_rows}, followed by the remaining files",
-                file.name().display(),
-            ));
-        }
-    }
+/// Loads the files with a progress bar, until a signal arrives. A failure is printed.
+fn run_load<T: LoadTarget<Error: Into<AdminCallError>>>(
+    target: &mut T,
+    load: &FileLoad<'_>,
+    is_quiet: bool,
+) -> CliResult<LoadReport> {
+    let is_interrupted = watch_for_interrupt()?;
+    let bar = progress_bar("[{bar:30}] {percent:>3} %  {msg}", is_quiet);
+    bar.set_length(load.files.iter().map(InputFile::bytes).sum());
+    let started = Instant::now();
+    let loaded = load_files(target, load, &mut |LoadProgress { rows, bytes }| {
+        bar.set_position(bytes);
+        bar.set_message(format!("{rows} rows, {:.0} rows/s", rows as f64 / started.elapsed().as_secs_f64().max(1e-3)));
+        if is_interrupted.load(Relaxed) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
+    bar.finish_and_clear();
+    loaded.map_err(|LoadFailure { error, is_in_doubt }| {
+        print_stderr(match (is_in_doubt, load.again) {
+            (false, _) => "nothing was loaded",
+            (true, false) => "either all rows or none were loaded; run the command again to load them once",
+            (true, true) => "either all rows or none were loaded; check the stream's next offset with `show`",
+        });
+        error.map_or_else(|| CliExitCode::Interrupted.report(&CliError::Interrupted), |error| error.into().report())
+    })
 }
 
 /// Returns a flag that the first shutdown signal sets. A second signal exits the process.
@@ -166,13 +172,13 @@ fn watch_for_interrupt() -> CliResult<Arc<AtomicBool>> {
 }
 
 /// Formats the summary line of a bulk load.
-fn loaded_text(AppendedRows { rows, first_offset, end_offset }: AppendedRows, seconds: f64) -> String {
-    let offsets = match rows {
-        0 => return "no rows to load".to_owned(),
-        1 => format!("offset {first_offset}"),
-        _ => format!("offsets {first_offset} to {}", end_offset - 1),
+fn loaded_text(LoadedRows { rows, first_offset, end_offset, dropped }: LoadedRows, seconds: f64) -> String {
+    let loaded = match rows {
+        0 => "no rows to load".to_owned(),
+        1 => format!("1 row loaded in {seconds:.1} s, offset {first_offset}"),
+        _ => format!("{rows} rows loaded in {seconds:.1} s, offsets {first_offset} to {}", end_offset - 1),
     };
-    format!("{} loaded in {seconds:.1} s, {offsets}", pluralize(rows, "row"))
+    if dropped == 0 { loaded } else { format!("{loaded}; {} dropped", pluralize(dropped, "duplicate")) }
 }
 
 #[cfg(test)]
@@ -181,7 +187,7 @@ mod tests {
 
     #[test]
     fn summary_names_the_loaded_offsets() {
-        let loaded = |rows, end_offset| AppendedRows { rows, first_offset: 7, end_offset };
+        let loaded = |rows, end_offset| LoadedRows { rows, first_offset: 7, end_offset, dropped: 0 };
         assert_eq!(loaded_text(loaded(0, 7), 0.0), "no rows to load");
         assert_eq!(loaded_text(loaded(1, 8), 0.1), "1 row loaded in 0.1 s, offset 7");
         assert_eq!(loaded_text(loaded(2, 12), 1.25), "2 rows loaded in 1.2 s, offsets 7 to 11");

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::check_durable_name;
 use streamcast_streams::{
-    AdminCall, AdminError, AdminErrorKind, AdminRequest, GrantScope, InvalidAdminRequest, RejectedOperation,
+    AdminCall, AdminError, AdminErrorKind, AdminRequest, GrantScope, InvalidAdminRequest, LoadArgs, RejectedOperation,
     RequestError, StreamService, required_action, try_spawn_blocking,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -59,8 +59,10 @@ impl AdminEndpoint {
 
     /// Whether the generic audit line is omitted for `path`: reads change nothing, and appended rows record themselves.
     pub(crate) fn is_unaudited(path: &str) -> bool {
-        path.strip_prefix(ADMIN_API_PREFIX)
-            .is_some_and(|operation| operation == "append" || required_action(operation) == AuthAction::ControlRead)
+        path.strip_prefix(ADMIN_API_PREFIX).is_some_and(|operation| {
+            matches!(operation, "append" | "load_begin" | "load_rows")
+                || required_action(operation) == AuthAction::ControlRead
+        })
     }
 
     /// Answers one request. `caller` is `None` for a local administrator, who may do everything. `principal` names the
@@ -175,7 +177,10 @@ fn authorize(
         GrantScope::Stream(name) => caller.require(action, AuthResource::Stream(name))?,
         GrantScope::All => caller.require_all(action)?,
     }
-    if let AdminRequest::Append { stream, .. } = request {
+    if let AdminRequest::Append { stream, .. }
+    | AdminRequest::LoadBegin(LoadArgs { stream, .. })
+    | AdminRequest::LoadCommit { stream, .. } = request
+    {
         caller.require(AuthAction::DataPublish, AuthResource::Stream(stream))?;
     }
     if let AdminRequest::Backup { .. } = request {

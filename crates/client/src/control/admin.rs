@@ -44,10 +44,34 @@ impl ControlApiClient {
         &self,
         operation: &str,
         body: &Value,
+        progress: impl FnMut(Value),
+    ) -> Result<AdminOutcome, ClientError> {
+        self.send_admin(operation, "application/json", body.to_string().into(), progress).await
+    }
+
+    /// Like [`Self::admin`], for an operation that takes the binary `data` after the line with `body`.
+    ///
+    /// # Errors
+    /// As for [`Self::admin`].
+    pub async fn admin_with_data(
+        &self,
+        operation: &str,
+        body: &Value,
+        data: &[u8],
+    ) -> Result<AdminOutcome, ClientError> {
+        let body = [format!("{body}\n").as_bytes(), data].concat();
+        self.send_admin(operation, "application/octet-stream", body, drop).await
+    }
+
+    async fn send_admin(
+        &self,
+        operation: &str,
+        content_type: &str,
+        body: Vec<u8>,
         mut progress: impl FnMut(Value),
     ) -> Result<AdminOutcome, ClientError> {
-        let request = self.request(Method::POST, &format!("/v1/admin/{operation}"))?.body(body.to_string());
-        let request = request.header(CONTENT_TYPE, "application/json").header(ACCEPT, "application/x-ndjson");
+        let request = self.request(Method::POST, &format!("/v1/admin/{operation}"))?.body(body);
+        let request = request.header(CONTENT_TYPE, content_type).header(ACCEPT, "application/x-ndjson");
         let mut response = request.send().await.map_err(|error| self.classify(&error))?;
         let (status, mut unread) = (response.status().as_u16(), Vec::new());
         while let Some(chunk) = response.chunk().await.map_err(|error| self.classify(&error))? {

@@ -30,12 +30,25 @@ impl ControlApiClient {
     /// # Errors
     /// [`ApiError`]. After [`ApiError::Client`] or status 503, the erasure may still complete.
     pub async fn erase(&self, stream: &str, rows: &RowSelection) -> Result<Erasure, ApiError> {
+        self.erase_with(stream, rows, "").await
+    }
+
+    /// Like [`Self::erase`], and appends `replacements`, each a JSON object, in the same transaction.
+    ///
+    /// # Errors
+    /// As for [`Self::erase`]. It also fails if no row is selected, or a replacement is invalid or a duplicate.
+    pub async fn amend(&self, stream: &str, rows: &RowSelection, replacements: &[String]) -> Result<Erasure, ApiError> {
+        self.erase_with(stream, rows, &format!(r#","replacements":[{}]"#, replacements.join(","))).await
+    }
+
+    /// Erases `rows` with a request that ends in the members `more`.
+    async fn erase_with(&self, stream: &str, rows: &RowSelection, more: &str) -> Result<Erasure, ApiError> {
         let selection = match rows {
             RowSelection::Filter(filter) => format!(r#""where":{filter}"#),
             RowSelection::Offsets(offsets) => format!(r#""offsets":{}"#, json!(offsets)),
             RowSelection::Ids(ids) => format!(r#""entryIds":{}"#, json!(ids)),
         };
-        let body = format!(r#"{{"idempotencyKey":"{}",{selection}}}"#, random_key());
+        let body = format!(r#"{{"idempotencyKey":"{}",{selection}{more}}}"#, random_key());
         let path = stream_path(stream, "/erasures");
         // The broker is silent while it searches, so the connection has TCP keepalive instead of a read timeout.
         let client = Self::build(reqwest::Client::builder(), self.address.clone(), &self.trust)?;

@@ -128,7 +128,7 @@ fn sequence_number(schema: &SchemaRef) -> Result<Option<u64>, PublishFrameError>
 }
 
 /// Checks that `input` is exactly one stream, and that Arrow can decode it in time and memory proportional to `limit`.
-fn check_framing(mut input: &[u8], limit: usize, max_batches: usize) -> Result<(), String> {
+pub(super) fn check_framing(mut input: &[u8], limit: usize, max_batches: usize) -> Result<(), String> {
     let truncated = || "it is truncated".to_owned();
     let (mut fields, mut batches, mut view_bytes) = (Vec::new(), 0, 0_usize);
     while !input.is_empty() {

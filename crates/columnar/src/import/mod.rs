@@ -8,4 +8,5 @@ pub(crate) mod message;
 pub(crate) mod number_text;
 pub(crate) mod options;
 pub(crate) mod time;
+mod upload;
 pub(crate) mod validate;

@@ -48,6 +48,14 @@ pub trait JournalAccess: Send {
     /// Runs a short query between two transactions. On a running writer it delays every commit.
     fn with_view(&self, query: Box<dyn FnOnce(JournalView<'_>) + Send>) -> Result<(), JournalError>;
 
+    /// Runs `work` while the writer, if there is one, holds back the appends of `stream`; see [`WriterJob::Hold`].
+    fn while_held<T>(&mut self, _stream: u32, work: impl FnOnce(&mut Self) -> T) -> T
+    where
+        Self: Sized,
+    {
+        work(self)
+    }
+
     /// Runs all steps of `command`. If one fails, the earlier steps stay committed.
     fn apply(&mut self, mut command: Command) -> Result<CommandOutcome, JournalError> {
         loop {
@@ -99,6 +107,11 @@ pub trait JournalAccess: Send {
     /// Reads the expression of a stream's validator, if it has one.
     fn validator_source(&self, stream: u32) -> Result<Option<String>, JournalError> {
         query(self, move |view| Ok(view.validator(stream)?.source.map(|source| source.to_string())))
+    }
+
+    /// Reads the current version of a stream's validator.
+    fn validator(&self, stream: u32) -> Result<crate::StoredValidator, JournalError> {
+        query(self, move |view| view.validator(stream))
     }
 
     /// Reads the tombstones of all deleted streams that had this name.
@@ -209,6 +222,19 @@ impl JournalAccess for JournalHandle {
         let (reply, outcome) = mpsc::sync_channel(1);
         self.send(AdminJob::command(command, move |outcome| drop(reply.send(outcome))))?;
         outcome.recv().map_err(|_| JournalError::Unavailable)?
+    }
+
+    fn while_held<T>(&mut self, stream: u32, work: impl FnOnce(&mut Self) -> T) -> T {
+        /// Resumes the stream even if `work` panics.
+        struct Hold(JobSender, u32);
+        impl Drop for Hold {
+            fn drop(&mut self) {
+                // A writer that has stopped holds nothing.
+                let _ = self.0.send(WriterJob::Resume { stream: self.1 });
+            }
+        }
+        let _hold = self.jobs.send(WriterJob::Hold { stream }).is_ok().then(|| Hold(self.jobs.clone(), stream));
+        work(self)
     }
 
     fn with_view(&self, query: Box<dyn FnOnce(JournalView<'_>) + Send>) -> Result<(), JournalError> {

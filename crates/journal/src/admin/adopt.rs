@@ -129,7 +129,12 @@ impl CommandContext<'_> {
 }
 
 /// Raises a stream's end offset and last timestamp; neither ever decreases.
-fn advance_stream_end(connection: &Connection, stream: u32, end: i64, last_ts_us: Option<i64>) -> rusqlite::Result<()> {
+pub(super) fn advance_stream_end(
+    connection: &Connection,
+    stream: u32,
+    end: i64,
+    last_ts_us: Option<i64>,
+) -> rusqlite::Result<()> {
     let sql = "UPDATE streams SET end_offset = max(end_offset, ?2), last_ts_us = coalesce(max(last_ts_us, ?3), last_ts_us, ?3)
                WHERE id = ?1";
     connection.execute(sql, params![stream, end, last_ts_us]).map(drop)

@@ -9,9 +9,11 @@ use streamcast_proto::{DurableStreamSpec, UniqueKey};
 use streamcast_sys::now_us;
 
 use super::adopt::{DataLossRepairPlan, RestoredStreamDescriptor};
+use super::amend::ReplacementRows;
 use super::context::WriterState;
 use super::deletion::DeletedStream;
 use super::erase::RowErasureOutcome;
+use super::load::LoadCommit;
 use super::purge::{ErasedRowPurgeCursor, WalResetOutcome};
 use super::registry::{DeclarationRow, OperationRow, RegistryContents};
 use super::transaction::TransactionRole;
@@ -109,8 +111,11 @@ pub enum Command {
         /// Time of the restore.
         created_us: i64,
     },
-    /// Advances a stream's end after rows were loaded directly into Parquet files. Idempotent: neither the offset nor
-    /// the timestamp ever decreases. Refused while the stream is served.
+    /// Commits a bulk load, or yields [`CommandOutcome::Outdated`].
+    #[serde(skip)]
+    CommitLoad(Box<LoadCommit>),
+    /// Advances a stream's end past loaded files that only the catalog knows. Idempotent: neither the offset nor the
+    /// timestamp ever decreases. Refused while the stream is served.
     AdvanceEnd {
         /// The stream to change.
         stream: u32,
@@ -156,6 +161,9 @@ pub enum Command {
         idempotency_key: Option<IdempotencyKey>,
         /// Time of the erasure.
         now_us: i64,
+        /// Rows to append in the same transaction. They need a running writer.
+        #[serde(skip)]
+        replacements: Option<Box<ReplacementRows>>,
     },
     /// Removes the bytes of erased rows from a stream's batches, in steps.
     PurgeErased {
@@ -254,7 +262,7 @@ impl Command {
             | Self::ResetWal
             | Self::PurgeDeleted { .. }
             | Self::ApplyLog(_) => CommandReplication::Local,
-            Self::Erase { .. } | Self::RecordPublished(_) => CommandReplication::Effects,
+            Self::Erase { .. } | Self::CommitLoad(_) | Self::RecordPublished(_) => CommandReplication::Effects,
             Self::CreateStream { .. }
             | Self::ReserveStream { .. }
             | Self::UndoCreate { .. }
@@ -292,6 +300,7 @@ impl Command {
             | Self::AdvanceEnd { stream, .. }
             | Self::RepairLoss { stream, .. }
             | Self::Erase { stream, .. } => vec![StreamReference::Id(*stream)],
+            Self::CommitLoad(commit) => vec![StreamReference::Id(commit.stream)],
             Self::ApplyLog(step) => step.changed_streams(),
             _ => Vec::new(),
         }
@@ -326,6 +335,8 @@ pub enum CommandOutcome {
     WalReset(WalResetOutcome),
     /// [`Command::ReserveStream`] was refused, because the principal may own no more streams.
     QuotaExceeded,
+    /// [`Command::CommitLoad`] was refused, because the stream is stopping, or its end or validator has changed.
+    Outdated,
 }
 
 /// The write connection and the in-memory state that a command keeps consistent with it.
@@ -338,6 +349,7 @@ pub(crate) struct CommandContext<'a> {
     pub role: TransactionRole,
     /// See [`JournalSettings::max_batch_bytes`](crate::JournalSettings::max_batch_bytes).
     pub max_batch_bytes: usize,
+    pub max_unique_keys: usize,
     /// State of the writer thread; `None` before it starts.
     pub writer: Option<WriterState<'a>>,
 }
@@ -400,9 +412,10 @@ impl CommandContext<'_> {
                     publisher_owners::release(connection, stream, &publisher)
                 })
                 .map(done),
-            Command::Erase { stream, offsets, idempotency_key, now_us } => {
-                self.erase(stream, &offsets, idempotency_key.as_ref(), now_us).map(CommandOutcome::Erasure)
-            }
+            Command::Erase { stream, offsets, idempotency_key, now_us, replacements } => self
+                .erase(stream, &offsets, idempotency_key.as_ref(), now_us, replacements)
+                .map(CommandOutcome::Erasure),
+            Command::CommitLoad(commit) => self.commit_load(*commit),
             Command::PurgeErased { stream, cursor } => {
                 Ok(then(self.purge_step(stream, cursor)?.map(|cursor| Command::PurgeErased { stream, cursor })))
             }

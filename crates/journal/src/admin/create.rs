@@ -64,7 +64,13 @@ impl CommandContext<'_> {
         self.detach(stream);
         let text = unique.map(|unique| serde_json::json!(unique).to_string());
         let sql = "UPDATE streams SET unique_key = ?2 WHERE id = ?1";
-        match self.transact("update the unique key", |connection| connection.execute(sql, params![stream, text]))? {
+        let update = |connection: &rusqlite::Transaction<'_>| {
+            if unique.is_none() {
+                crate::unique::table::delete_some(connection, stream, -1)?;
+            }
+            connection.execute(sql, params![stream, text])
+        };
+        match self.transact("update the unique key", update)? {
             0 => Err(JournalError::UnknownStream { stream }),
             _ => Ok(()),
         }

@@ -90,6 +90,7 @@ impl CommandContext<'_> {
             )?;
             registry::remove(connection, name)?;
             connection.execute("DELETE FROM validators WHERE stream = ?1", [stream])?;
+            connection.execute("DELETE FROM loads WHERE stream = ?1", [stream])?;
             connection.execute("DELETE FROM published WHERE stream = ?1", [stream])?;
             connection.execute("DELETE FROM streams WHERE id = ?1", [stream]).map(drop)
         })
@@ -106,7 +107,10 @@ impl CommandContext<'_> {
                  (SELECT stream, operation, key FROM receipts WHERE stream = ?1 LIMIT ?2))",
                 params![stream, STEP_BATCHES],
             )?;
-            if receipts > 0 || delete_some_marks(connection, stream)? {
+            if receipts > 0
+                || delete_some_marks(connection, stream)?
+                || crate::unique::table::delete_some(connection, stream, STEP_BATCHES)?
+            {
                 return Ok(true);
             }
             if !database::has_batches(connection, stream)? {

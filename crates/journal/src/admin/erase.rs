@@ -10,11 +10,14 @@ use std::sync::Arc;
 use rusqlite::{Connection, OptionalExtension as _, params};
 use streamcast_proto::{EncodedFrameBatch, OffsetAllocator, RowErasureRecord};
 
+use super::amend::ReplacementRows;
 use super::command::CommandContext;
 use super::view::JournalView;
 use crate::error::JournalError;
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt};
 use crate::storage::{holes, receipts};
+use crate::unique::{self, KeyHash};
+use crate::writer::store::{insert_batch, insert_batch_sql};
 
 pub(crate) const TABLES: &str = "
     ALTER TABLE skipped ADD COLUMN marker INTEGER;
@@ -57,6 +60,17 @@ pub enum RowErasureOutcome {
     /// The erasure request is rejected because each erasure consumes one offset, and the stream has reached the maximum
     /// offset.
     OffsetsExhausted,
+    /// The amendment is rejected because it would erase no row, as when it is repeated.
+    NothingToReplace,
+    /// The amendment is rejected because the stream's validator changed after its rows were checked.
+    StaleValidator,
+    /// The amendment is rejected because one of its rows would be dropped as a duplicate.
+    DuplicateKey {
+        /// Index of that row among the replacements.
+        index: usize,
+        /// Offset of the row that has the key and is not erased; `None` if an earlier replacement has it.
+        offset: Option<i64>,
+    },
 }
 
 impl JournalView<'_> {
@@ -140,6 +154,7 @@ impl CommandContext<'_> {
         offsets: &[i64],
         idempotency_key: Option<&IdempotencyKey>,
         now_us: i64,
+        replacements: Option<Box<ReplacementRows>>,
     ) -> Result<RowErasureOutcome, JournalError> {
         let attached = self.writer.as_mut().map(|writer| writer.stream(stream).map(|state| state.is_stopping()));
         let Some(is_stopping) = attached.unwrap_or(Some(false)) else { return Ok(RowErasureOutcome::NotServed) };
@@ -166,11 +181,28 @@ impl CommandContext<'_> {
             return Ok(RowErasureOutcome::OffsetsExhausted);
         }
         let ts_us = now_us.max(last_ts_us.saturating_add(1));
+        let erasure = ErasureEffect::plan(self.connection, stream, (marker, ts_us), offsets);
+        let erasure = erasure.map_err(self.view().sql_error("erase rows"))?;
+        if replacements.is_some() && erasure.records == 0 {
+            return Ok(RowErasureOutcome::NothingToReplace);
+        }
+        let batch = match replacements.map(|rows| self.plan_replacements(stream, (marker, ts_us), offsets, *rows)) {
+            Some(planned) => match planned? {
+                Ok(batch) => Some(batch),
+                Err(refusal) => return Ok(refusal),
+            },
+            None => None,
+        };
+        let max_batch_bytes = self.max_batch_bytes;
         let (receipt_count, count_before) = (self.receipts, self.receipts.get());
         let written = self.transact_with_body("erase rows", |connection, mut body| {
-            let erasure = ErasureEffect::plan(connection, stream, (marker, ts_us), offsets)?;
-            erasure.write(connection)?;
+            let erased_keys = erasure.write(connection)?;
             body.iter_mut().for_each(|body| body.erased(&erasure));
+            if let Some(batch) = &batch {
+                insert_batch(connection, &insert_batch_sql(stream), batch, max_batch_bytes)?;
+                batch.keys.write(connection, stream)?;
+                body.iter_mut().for_each(|body| body.rows(stream, batch));
+            }
             if let Some(IdempotencyKey { operation, key, body_hash }) = idempotency_key {
                 let (id, count) = ((stream, *operation, key.as_str()), erasure.records);
                 let receipt = IdempotencyReceipt { body_hash: *body_hash, first_offset: marker, count, ts_us };
@@ -178,11 +210,18 @@ impl CommandContext<'_> {
                 receipt_count.add(connection, 1, now_us)?;
                 body.iter_mut().for_each(|body| body.receipt(id, &receipt));
             }
-            Ok(erasure)
+            Ok(erased_keys)
         });
-        let erasure = written.inspect_err(|_| receipt_count.restore(count_before))?;
+        let erased_keys = written.inspect_err(|_| receipt_count.restore(count_before))?;
         let records = erasure.records;
         self.announce_erasure(&erasure, if records > 0 { offsets.to_vec() } else { Vec::new() });
+        if let Some(unique) = self.writer.as_mut().and_then(|writer| writer.stream(stream)?.unique.as_mut()) {
+            unique.remove(&erased_keys);
+        }
+        if let Some(batch) = batch {
+            self.add_keys(stream, &batch.keys);
+            self.announce_rows(stream, &batch);
+        }
         let recorded = CommittedRowErasure { offset: marker, records, ts_us, purged_us: None, duplicate: false };
         Ok(RowErasureOutcome::Recorded(recorded))
     }
@@ -246,8 +285,8 @@ impl ErasureEffect {
         Ok(erasure)
     }
 
-    /// Stores the erasure and its holes inside the caller's transaction.
-    pub(crate) fn write(&self, connection: &Connection) -> rusqlite::Result<()> {
+    /// Stores the erasure and its holes inside the caller's transaction. Returns the unique keys that it frees.
+    pub(crate) fn write(&self, connection: &Connection) -> rusqlite::Result<Vec<(KeyHash, i64)>> {
         let &Self { stream, marker, ts_us, records, .. } = self;
         let mut insert = connection
             .prepare_cached("INSERT INTO skipped (stream, first_offset, end_offset, marker) VALUES (?1, ?2, ?3, ?4)")?;
@@ -259,8 +298,8 @@ impl ErasureEffect {
             .execute(params![stream, marker, records, ts_us])?;
         connection
             .prepare_cached("UPDATE streams SET end_offset = ?2, last_ts_us = ?3 WHERE id = ?1")?
-            .execute(params![stream, marker + 1, ts_us])
-            .map(drop)
+            .execute(params![stream, marker + 1, ts_us])?;
+        unique::table::erase(connection, stream, &self.holes)
     }
 }
 

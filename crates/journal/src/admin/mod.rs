@@ -5,11 +5,13 @@
 
 pub(crate) mod access;
 pub(crate) mod adopt;
+pub(crate) mod amend;
 pub(crate) mod command;
 pub(crate) mod context;
 mod create;
 pub(crate) mod deletion;
 pub(crate) mod erase;
+pub(crate) mod load;
 mod log_rollover;
 pub(crate) mod purge;
 pub(crate) mod registry;

@@ -10,7 +10,9 @@ use super::scan::{BatchScanError, scan};
 use crate::admin::erase;
 use crate::error::JournalError;
 use crate::storage::holes::OffsetHoleCursor;
+use crate::storage::loads::{self, LoadRecord};
 use crate::storage::{database, eviction, high_watermark, holes, stream_records};
+use crate::unique::UniqueKeyFilter;
 use crate::wal::file::wal_path;
 
 /// Returns a stream's end offset in another data root, if that root's journal was closed gracefully and so has an empty
@@ -32,8 +34,8 @@ pub fn end_offset_if_closed(root: &Path, stream: &str, stream_id: &str) -> Optio
 /// Read-only connection for bulk reads of the journal. Each call is one short transaction, except within
 /// [`JournalRowReader::in_snapshot`].
 pub struct JournalRowReader {
-    pub(super) path: PathBuf,
-    pub(super) connection: Connection,
+    pub(crate) path: PathBuf,
+    pub(crate) connection: Connection,
 }
 
 impl std::fmt::Debug for JournalRowReader {
@@ -184,6 +186,34 @@ impl JournalRowReader {
     pub fn holes(&self, stream: u32) -> Result<(Vec<EmptyOffsetRange>, Vec<RowErasureRecord>), JournalError> {
         let read = || Ok((holes::all(&self.connection, stream)?, erase::all(&self.connection, stream)?));
         self.in_snapshot(|| read().map_err(|source| self.sql_error(source)))
+    }
+
+    /// Reads the stream's bulk loads that start at or above the offset `from`, in offset order.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn loads(&self, stream: u32, from: i64) -> Result<Vec<LoadRecord>, JournalError> {
+        loads::read(&self.connection, stream, from).map_err(|source| self.sql_error(source))
+    }
+
+    /// Reads all bulk loads of the stream as [`PublisherState::loads`](crate::PublisherState::loads) holds them.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn exported_loads(&self, stream: u32) -> Result<Vec<LoadRecord>, JournalError> {
+        Ok(self.loads(stream, i64::MIN)?.into_iter().map(|load| LoadRecord { files: Vec::new(), ..load }).collect())
+    }
+
+    /// Reads the last `max_keys` unique keys of the stream `record`. Returns `None` if it has no unique key.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn unique_keys(
+        &self,
+        record: &JournalStreamMetadata,
+        max_keys: usize,
+    ) -> Result<Option<UniqueKeyFilter>, JournalError> {
+        UniqueKeyFilter::read(&self.connection, &self.path, record, record.end_offset, max_keys)
     }
 
     pub(super) fn sql_error(&self, source: rusqlite::Error) -> JournalError {

@@ -12,12 +12,14 @@ use super::body::{BodyEntry, TransactionBody, invalid};
 use super::state::{self, LogPosition};
 use crate::admin::access::{JournalAccess, query};
 use crate::admin::command::{Command, CommandContext, CommandOutcome, StreamReference};
+use crate::admin::load::write_load;
 use crate::admin::purge::{ErasedRowPurgeCursor, WalResetOutcome};
 use crate::admin::transaction::TransactionRole;
 use crate::error::JournalError;
 use crate::storage::publisher_owners;
 use crate::storage::receipts::{self, IdempotencyReceiptCounter};
 use crate::storage::{database, publisher_state};
+use crate::writer::plan::UncommittedRowBatch;
 use crate::writer::store::{insert_batch, insert_batch_sql};
 
 /// Attempts to reset the WAL after a purge, which a reader or a running checkpoint can prevent.
@@ -62,7 +64,7 @@ impl LogApplyStep {
     /// The streams whose record the step may change, with repetitions.
     pub(crate) fn changed_streams(&self) -> Vec<StreamReference<'_>> {
         let of_entry = |entry| match entry {
-            &BodyEntry::Rows { stream, .. } => vec![StreamReference::Id(stream)],
+            &BodyEntry::Rows { stream, .. } | &BodyEntry::Load { stream, .. } => vec![StreamReference::Id(stream)],
             BodyEntry::Erased(erasure) => vec![StreamReference::Id(erasure.stream)],
             BodyEntry::Command(command) => command.changed_streams(),
             _ => Vec::new(),
@@ -223,9 +225,12 @@ impl CommandContext<'_> {
     fn check_offsets(&mut self, step: &LogApplyStep) -> Result<(), JournalError> {
         let mut ends = HashMap::new();
         for entry in step.entries() {
-            let (stream, first, count) = match entry {
-                BodyEntry::Rows { stream, batch } => (*stream, batch.first.get(), batch.count()),
-                BodyEntry::Erased(erasure) => (erasure.stream, erasure.marker, 1),
+            let (stream, first, next) = match entry {
+                BodyEntry::Rows { stream, batch } => {
+                    (*stream, batch.first.get(), batch.first.get() + i64::from(batch.count()))
+                }
+                BodyEntry::Load { stream, load } => (*stream, load.offsets.start, load.offsets.end),
+                BodyEntry::Erased(erasure) => (erasure.stream, erasure.marker, erasure.marker + 1),
                 _ => continue,
             };
             let end = match ends.entry(stream) {
@@ -238,25 +243,31 @@ impl CommandContext<'_> {
             if first != *end {
                 return Err(invalid(format!("stream {stream} continues at offset {first}, expected {end}")));
             }
-            *end += i64::from(count);
+            *end = next;
         }
         Ok(())
     }
 
+    /// Updates the running writer's state after a command has committed `batch`, and queues its rows for delivery.
     #[expect(clippy::disallowed_methods, reason = "the proof is created after COMMIT has returned")]
+    pub(crate) fn announce_rows(&mut self, stream: u32, batch: &UncommittedRowBatch) {
+        let Some(writer) = &mut self.writer else { return };
+        let wants_frames = writer.sink.wants_frames(stream);
+        let Some(state) = writer.stream(stream) else { return };
+        state.end = OffsetAllocator::new(batch.first.get() + i64::from(batch.count()));
+        (state.last_ts_us, state.exclusive_ts_us) = (batch.last_ts_us(), batch.last_ts_us());
+        let (tag, end) = (state.tag, state.end.durable());
+        let block = state.announce(batch, wants_frames, &CommitProof::after_commit());
+        writer.high_watermarks.record(stream, tag, end);
+        writer.advanced_streams.push(block);
+    }
+
+    /// A follower appends nothing, so it has read no unique keys that would need an update.
     fn update_writer(&mut self, entry: BodyEntry) {
         let Some(writer) = &mut self.writer else { return };
         match entry {
-            BodyEntry::Rows { stream, batch } => {
-                let wants_frames = writer.sink.wants_frames(stream);
-                let Some(state) = writer.stream(stream) else { return };
-                state.end = OffsetAllocator::new(batch.first.get() + i64::from(batch.count()));
-                (state.last_ts_us, state.exclusive_ts_us) = (batch.last_ts_us(), batch.last_ts_us());
-                let (tag, end) = (state.tag, state.end.durable());
-                let block = state.announce(&batch, wants_frames, &CommitProof::after_commit());
-                writer.high_watermarks.record(stream, tag, end);
-                writer.advanced_streams.push(block);
-            }
+            BodyEntry::Rows { stream, batch } => self.announce_rows(stream, &batch),
+            BodyEntry::Load { stream, load } => self.announce_load(stream, &load),
             BodyEntry::Mark { stream, .. } => {
                 writer.stream(stream).into_iter().for_each(|state| state.marks = PublisherMarkCache::default());
             }
@@ -292,7 +303,9 @@ fn write(
                 receipts::write(connection, (*stream, *operation, key), receipt, body.time_us)?;
                 written_receipts += 1;
             }
-            BodyEntry::Erased(erasure) => erasure.write(connection)?,
+            BodyEntry::Load { stream, load } => write_load(connection, *stream, load)?,
+            BodyEntry::Keys { stream, run } => run.write(connection, *stream)?,
+            BodyEntry::Erased(erasure) => drop(erasure.write(connection)?),
             BodyEntry::Published(end) => state::write_published(connection, end)?,
             BodyEntry::Command(_) => debug_assert!(false, "a command is a step of its own"),
         }

@@ -12,9 +12,11 @@ use super::state::PublishedEnd;
 use crate::admin::command::{Command, CommandReplication};
 use crate::admin::erase::ErasureEffect;
 use crate::error::JournalError;
+use crate::storage::loads::LoadRecord;
 use crate::storage::mark_history::MarkHistoryEntry;
 use crate::storage::receipts::{IdempotencyReceipt, IdempotentRequestKind};
 use crate::storage::timestamps::TimestampRun;
+use crate::unique::table::KeyRun;
 use crate::writer::plan::UncommittedRowBatch;
 
 const VERSION: u8 = 1;
@@ -31,6 +33,8 @@ mod tag {
     pub(super) const PUBLISHED: u8 = 6;
     pub(super) const COMMAND: u8 = 7;
     pub(super) const PUBLISHER_OWNER: u8 = 8;
+    pub(super) const LOAD: u8 = 9;
+    pub(super) const KEYS: u8 = 10;
 }
 
 /// One effect of a transaction.
@@ -58,6 +62,15 @@ pub(crate) enum BodyEntry {
         operation: IdempotentRequestKind,
         key: String,
         receipt: IdempotencyReceipt,
+    },
+    Load {
+        stream: u32,
+        load: LoadRecord,
+    },
+    /// The unique keys of the rows or the load before it.
+    Keys {
+        stream: u32,
+        run: KeyRun,
     },
     Erased(ErasureEffect),
     Published(PublishedEnd),
@@ -101,6 +114,17 @@ impl BodyEncoder {
         let head = [stream.into(), batch.first.get(), batch.runs.len() as i64];
         let runs = batch.runs.iter().flat_map(|run| [run.rows.into(), run.ts_us]);
         self.entry(tag::ROWS, head.into_iter().chain(runs), &[&batch.rows.body]);
+        self.keys(stream, &batch.keys);
+    }
+
+    pub(crate) fn load(&mut self, stream: u32, load: &LoadRecord) {
+        self.entry(tag::LOAD, [stream.into()], &[serde_json::json!(load).to_string().as_bytes()]);
+    }
+
+    pub(crate) fn keys(&mut self, stream: u32, run: &KeyRun) {
+        if !run.keys.is_empty() {
+            self.entry(tag::KEYS, [stream.into(), run.first_offset, run.ts_us, run.floor], &[run.keys.as_flattened()]);
+        }
     }
 
     pub(crate) fn mark(&mut self, stream: u32, publisher: &str, mark: PublisherSequenceMark) {
@@ -176,6 +200,8 @@ impl TransactionBody {
                 tag::PUBLISHER_OWNER => FieldReader::publisher_owner,
                 tag::MARK_HISTORY => FieldReader::mark_history,
                 tag::RECEIPT => FieldReader::receipt,
+                tag::LOAD => FieldReader::load,
+                tag::KEYS => FieldReader::keys,
                 tag::ERASED => FieldReader::erased,
                 tag::PUBLISHED => FieldReader::published,
                 tag::COMMAND => FieldReader::command,
@@ -239,8 +265,23 @@ impl FieldReader<'_> {
             && ends.len() == count as usize
             && runs.windows(2).all(|pair| pair[1].ts_us.checked_sub(pair[0].ts_us).is_some_and(|step| step >= 0));
         let first = OffsetAllocator::new(first).assign(count).filter(|_| is_valid)?;
-        let batch = UncommittedRowBatch { stream: 0, first, rows: RowBatch { body, ends }, runs };
+        let batch =
+            UncommittedRowBatch { stream: 0, first, rows: RowBatch { body, ends }, runs, keys: KeyRun::default() };
         Some(BodyEntry::Rows { stream, batch })
+    }
+
+    fn load(mut self) -> Option<BodyEntry> {
+        let stream = self.number()?;
+        let load: LoadRecord = json::deserialize(self.0).ok()?;
+        (!load.offsets.is_empty()).then_some(BodyEntry::Load { stream, load })
+    }
+
+    fn keys(mut self) -> Option<BodyEntry> {
+        let stream = self.number()?;
+        let (first_offset, ts_us, floor): (i64, _, _) = (self.number()?, self.number()?, self.number()?);
+        let (keys, []) = self.0.as_chunks() else { return None };
+        first_offset.checked_add(keys.len() as i64)?;
+        Some(BodyEntry::Keys { stream, run: KeyRun { first_offset, ts_us, floor, keys: keys.to_vec() } })
     }
 
     fn mark(mut self) -> Option<BodyEntry> {

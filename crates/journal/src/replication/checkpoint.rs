@@ -18,7 +18,7 @@ use crate::storage::stream_records::StreamRecordWithLastTimestamp;
 use crate::storage::{database, stream_records};
 
 /// Tables in which rows of a deleted stream remain until each node purges them.
-const LOCALLY_PURGED_TABLES: [&str; 5] = ["erasures", "mark_history", "marks", "receipts", "skipped"];
+const LOCALLY_PURGED_TABLES: [&str; 6] = ["erasures", "mark_history", "marks", "receipts", "skipped", "unique_keys"];
 
 /// Selects the replicated tables except the batch tables. `sqlite_sequence` is last, because inserts change it.
 const REPLICATED_TABLES_SQL: &str = "SELECT name FROM sqlite_schema

@@ -78,6 +78,19 @@ const MIGRATIONS: [&str; 13] = [
     publisher_owners::MIGRATION,
     "
     ALTER TABLE streams ADD COLUMN unique_key TEXT;
+    CREATE TABLE unique_keys (
+        stream INTEGER NOT NULL,
+        end_offset INTEGER NOT NULL,
+        ts_us INTEGER NOT NULL,
+        keys BLOB NOT NULL,
+        UNIQUE (stream, end_offset)
+    ) STRICT;
+    CREATE TABLE loads (
+        stream INTEGER NOT NULL,
+        first_offset INTEGER NOT NULL,
+        record TEXT NOT NULL,
+        PRIMARY KEY (stream, first_offset)
+    ) STRICT, WITHOUT ROWID;
 ",
 ];
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use rusqlite::types::Type;
 use rusqlite::{Connection, params};
-use streamcast_proto::{PublisherSequenceMark, json};
+use streamcast_proto::{MarkAdvance, PublisherSequenceMark, json};
 
 use super::publisher_state::PublisherMarkRecord;
 
@@ -17,7 +17,8 @@ use super::publisher_state::PublisherMarkRecord;
 const TRIMMED_PER_COMMIT: i64 = 8;
 
 /// The stored form of one publisher's appends in one transaction: its id; the sequence number, offset and run of its
-/// previous mark; its new run; and the first offset and row count of each append.
+/// previous mark; its new run; and the first offset and row count of each append. A negative count stands for rows
+/// that the unique key dropped when the stream ended at that offset.
 type StoredAppends<Id, Ranges> = (Id, u64, Option<i64>, u64, u64, Ranges);
 
 /// One publisher's appends in the open transaction.
@@ -33,36 +34,35 @@ struct PublisherAppends {
 pub(crate) struct UncommittedMarkHistory(HashMap<Arc<str>, PublisherAppends>);
 
 impl UncommittedMarkHistory {
-    /// Records that `publisher`, whose committed mark is `before`, appended `count` rows from offset `first` on.
-    pub(crate) fn push(
-        &mut self,
-        publisher: Arc<str>,
-        before: PublisherSequenceMark,
-        run: u64,
-        first: i64,
-        count: u32,
-    ) {
+    /// Records an advance of `publisher`, whose committed mark is `before`.
+    pub(crate) fn push(&mut self, publisher: Arc<str>, before: PublisherSequenceMark, run: u64, advance: MarkAdvance) {
+        let MarkAdvance { first_offset: first, rows: count, is_dropped } = advance;
         let appends = self.0.entry(publisher).or_insert(PublisherAppends { before, run, ranges: Vec::new() });
         appends.run = run;
         match appends.ranges.last_mut() {
-            Some((start, rows)) if *start + *rows == first => *rows += i64::from(count),
+            // No table can end between the previous mark and this one, so the history of an idle stream does not grow.
+            None if is_dropped && before.last_offset == Some(first - 1) => appends.before.last_seq += u64::from(count),
+            _ if is_dropped => appends.ranges.push((first, -i64::from(count))),
+            Some((start, rows)) if *rows > 0 && *start + *rows == first => *rows += i64::from(count),
             _ => appends.ranges.push((first, count.into())),
         }
     }
 
-    /// Converts the appends to their stored form.
-    pub(crate) fn to_entry(&self, stream: u32, published_end: i64) -> rusqlite::Result<MarkHistoryEntry> {
-        let end = self.0.values().filter_map(|it| it.ranges.last()).map(|(first, rows)| first + rows).max();
+    /// Converts the appends to their stored form. Returns `None` if there is nothing to store.
+    pub(crate) fn to_entry(&self, stream: u32, published_end: i64) -> rusqlite::Result<Option<MarkHistoryEntry>> {
+        let ends = self.0.values().filter_map(|it| it.ranges.last()).map(|(first, rows)| first + rows.max(&0));
+        let Some(end_offset) = ends.max() else { return Ok(None) };
         let stored: Vec<StoredAppends<&str, _>> = self
             .0
             .iter()
+            .filter(|(_, appends)| !appends.ranges.is_empty())
             .map(|(id, PublisherAppends { before, run, ranges })| {
                 (&**id, before.last_seq, before.last_offset, before.run, *run, ranges)
             })
             .collect();
         let appends =
             serde_json::to_string(&stored).map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
-        Ok(MarkHistoryEntry { stream, end_offset: end.unwrap_or(0), published_end, appends })
+        Ok(Some(MarkHistoryEntry { stream, end_offset, published_end, appends }))
     }
 }
 
@@ -84,8 +84,12 @@ impl MarkHistoryEntry {
                  (SELECT end_offset FROM mark_history WHERE stream = ?1 AND end_offset <= ?2 LIMIT ?3)",
             )?
             .execute(params![self.stream, self.published_end, TRIMMED_PER_COMMIT])?;
+        // A transaction whose rows were all dropped ends where an earlier one did, so the two lists are joined.
         connection
-            .prepare_cached("INSERT INTO mark_history (stream, end_offset, appends) VALUES (?1, ?2, ?3)")?
+            .prepare_cached(
+                "INSERT INTO mark_history (stream, end_offset, appends) VALUES (?1, ?2, ?3)
+                 ON CONFLICT DO UPDATE SET appends = substr(appends, 1, length(appends) - 1) || ',' || substr(?3, 2)",
+            )?
             .execute(params![self.stream, self.end_offset, self.appends])
             .map(drop)
     }
@@ -113,7 +117,8 @@ pub(crate) fn superseded_marks(
         let stored: Vec<StoredAppends<String, Vec<(i64, i64)>>> = json::deserialize(entry.get_ref(0)?.as_str()?)
             .map_err(|error| rusqlite::Error::FromSqlConversionFailure(0, Type::Text, error.to_string().into()))?;
         for (publisher, mut last_seq, mut last_offset, mut last_run, run, ranges) in stored {
-            for (first, rows) in ranges {
+            for (first, count) in ranges {
+                let rows = count.max(0);
                 // The ends at which this append had not begun, or was incomplete.
                 let from = ends.partition_point(|end| Some(*end) <= last_offset);
                 for end in ends[from..].iter().take_while(|end| **end < first + rows) {
@@ -129,9 +134,9 @@ pub(crate) fn superseded_marks(
                         run,
                         owner: None,
                     };
-                    marks.entry(last_offset).or_insert_with(mark);
+                    marks.entry((last_offset, publisher.clone())).or_insert_with(mark);
                 }
-                (last_seq, last_offset, last_run) = (last_seq + rows as u64, Some(first + rows - 1), run);
+                (last_seq, last_offset, last_run) = (last_seq + count.unsigned_abs(), Some(first + rows - 1), run);
             }
         }
     }
@@ -145,6 +150,27 @@ mod tests {
     use super::*;
     use crate::storage::publisher_state::TABLES;
     use crate::storage::receipts;
+
+    #[test]
+    fn dropped_rows_count_only_in_tables_that_have_the_rows_before_them() {
+        let connection = Connection::open_in_memory().expect("a database");
+        connection.execute_batch(&[receipts::TABLES, TABLES].concat()).expect("tables");
+        let commit = |publisher: &str, last_seq, last_offset, first_offset, stored, dropped: &[u32]| {
+            let mut history = UncommittedMarkHistory::default();
+            for advance in MarkAdvance::spans(first_offset, stored, dropped) {
+                history.push(publisher.into(), PublisherSequenceMark { last_seq, last_offset, run: 0 }, 0, advance);
+            }
+            history.to_entry(1, 0).expect("encoded").inspect(|entry| entry.write(&connection).expect("written"));
+        };
+        // "b" stores offset 1, drops two rows, and stores offset 2. "a" stores 3 to 5, after which "b" drops three rows.
+        commit("b", 0, None, 1, 2, &[1, 2]);
+        commit("a", 0, None, 3, 3, &[]);
+        commit("b", 4, Some(2), 6, 0, &[0, 1]);
+        commit("b", 6, Some(5), 6, 0, &[0]);
+        let marks = superseded_marks(&connection, 1, &[2, 5]).expect("read");
+        let marks: Vec<_> = marks.iter().map(|mark| (&*mark.publisher, mark.last_seq, mark.last_offset)).collect();
+        assert_eq!(marks, [("b", 3, 1), ("b", 4, 2), ("a", 2, 4)]);
+    }
 
     proptest! {
         #[test]
@@ -163,11 +189,12 @@ mod tests {
                     let first = rows.len() as i64 + 1;
                     rows.extend(std::iter::repeat_n(publisher, count as usize));
                     let Some(mark) = marks.get_mut(publisher) else { continue };
-                    history.push(publisher.to_string().into(), before[publisher], 0, first, count);
+                    let advance = MarkAdvance { first_offset: first, rows: count, is_dropped: false };
+                    history.push(publisher.to_string().into(), before[publisher], 0, advance);
                     (mark.last_seq, mark.last_offset) = (mark.last_seq + u64::from(count), Some(rows.len() as i64));
                 }
-                if marks != before {
-                    history.to_entry(1, ends[0]).and_then(|entry| entry.write(&connection)).expect("written");
+                if let Some(entry) = history.to_entry(1, ends[0]).expect("encoded") {
+                    entry.write(&connection).expect("written");
                 }
             }
             let superseded = superseded_marks(&connection, 1, &ends).expect("read");

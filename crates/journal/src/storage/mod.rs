@@ -6,6 +6,7 @@ pub(crate) mod database;
 pub(crate) mod eviction;
 pub(crate) mod high_watermark;
 pub(crate) mod holes;
+pub(crate) mod loads;
 pub(crate) mod mark_history;
 pub(crate) mod publisher_owners;
 pub(crate) mod publisher_state;

@@ -1,4 +1,4 @@
-//! Export and import of a stream's publisher state: its validator, exactly-once marks and idempotency receipts.
+//! Export and import of a stream's publisher state: its validator, exactly-once marks, receipts and loads.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -7,6 +7,7 @@ use rusqlite::{Connection, OptionalExtension as _, params};
 use serde::{Deserialize, Serialize};
 use streamcast_proto::PublisherSequenceMark;
 
+use super::loads::{self, LoadRecord};
 use super::receipts::IdempotentRequestKind;
 
 pub(crate) const TABLES: &str = "
@@ -28,6 +29,9 @@ pub struct PublisherState {
     pub marks: Vec<PublisherMarkRecord>,
     /// Idempotency receipts in offset order.
     pub receipts: Vec<IdempotencyReceiptRecord>,
+    /// Bulk loads in offset order, without their files.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub loads: Vec<LoadRecord>,
 }
 
 impl PublisherState {
@@ -156,7 +160,7 @@ pub(crate) fn receipts(
 pub(crate) fn keyed_insert_end(connection: &Connection, stream: u32, offset: i64) -> rusqlite::Result<Option<i64>> {
     let mut statement = connection.prepare_cached(
         "SELECT iif(operation = ?3, first_offset + count, 0) FROM receipts INDEXED BY receipts_by_offset
-         WHERE stream = ?1 AND first_offset <= ?2 ORDER BY first_offset DESC LIMIT 1",
+         WHERE stream = ?1 AND first_offset <= ?2 AND count > 0 ORDER BY first_offset DESC LIMIT 1",
     )?;
     let end = statement.query_row(params![stream, offset, IdempotentRequestKind::Insert as u8], |row| row.get(0));
     Ok(end.optional()?.filter(|end| *end > offset))
@@ -185,5 +189,5 @@ pub(crate) fn write(connection: &Connection, stream: u32, state: &PublisherState
         let operation = if *is_erasure { IdempotentRequestKind::Erase } else { IdempotentRequestKind::Insert };
         insert.execute(params![stream, operation as u8, key, body_hash, first_offset, count, ts_us, kept_until_us])?;
     }
-    Ok(())
+    state.loads.iter().try_for_each(|load| loads::write(connection, stream, load))
 }

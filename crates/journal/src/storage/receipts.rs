@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, OptionalExtension as _, params};
 use serde::{Deserialize, Serialize};
-use streamcast_proto::AssignedOffset;
 
 use super::count_cache::CountCache;
+use crate::writer::plan::HttpInsertFirstOffset;
 use crate::writer::validation::StoredValidator;
 
 /// Normal retention of a receipt: seven days, in microseconds.
@@ -94,7 +94,7 @@ pub struct IdempotencyReceipt {
 /// An idempotency receipt (the stored result of a request) that the next transaction will write.
 pub(crate) struct PendingIdempotencyReceipt {
     pub body_hash: [u8; 32],
-    pub first: AssignedOffset,
+    pub first: HttpInsertFirstOffset,
     pub count: u32,
     pub ts_us: i64,
 }

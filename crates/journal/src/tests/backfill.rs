@@ -169,7 +169,7 @@ proptest! {
                 1 | 2 => rig.send(WriterJob::Admin(AdminJob::task(|_| ()))),
                 _ => {
                     rig.append(stream, expected.len() as u64, 0, &large(kib));
-                    expected.push((expected.len() as u64, AppendOutcome::Ok { prior: Vec::new(), first: ends[stream as usize], count: 1 }));
+                    expected.push((expected.len() as u64, AppendOutcome::Ok { prior: Vec::new(), first: ends[stream as usize], count: 1, dropped: Vec::new() }));
                     ends[stream as usize] += 1;
                 }
             }

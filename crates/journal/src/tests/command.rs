@@ -53,7 +53,7 @@ fn every_command() -> Vec<Command> {
         Command::UndoCreate { stream: 3 },
         Command::SetExactlyOnce { stream: 2, exactly_once: false },
         Command::SetValidator { stream: 1, source: Some("2 > 1".to_owned()) },
-        Command::Erase { stream: 1, offsets: vec![2], idempotency_key: Some(key), now_us: 50 },
+        Command::Erase { stream: 1, offsets: vec![2], idempotency_key: Some(key), now_us: 50, replacements: None },
         Command::PurgeErased { stream: 1, cursor: ErasedRowPurgeCursor::since(4) },
         Command::Scrub { is_first_step: true },
         Command::ResetWal,
@@ -166,6 +166,9 @@ fn end_of_a_served_stream_changes_only_after_it_is_detached() {
     let shared: Arc<SharedStreamState> = Arc::clone(&rig.shared[0]);
     run_admin(&rig, |writer| writer.attach(1, true, |_| shared)).expect("attached");
     rig.append(1, 1, 0, &["{}"]);
-    assert_eq!(rig.outcomes(1), [(1, AppendOutcome::Ok { prior: Vec::new(), first: 150, count: 1 })]);
+    assert_eq!(
+        rig.outcomes(1),
+        [(1, AppendOutcome::Ok { prior: Vec::new(), first: 150, count: 1, dropped: Vec::new() })]
+    );
     rig.stop();
 }

@@ -279,8 +279,16 @@ fn sequence_numbers_are_checked_in_queue_order() {
         (999, ok(1, 20_000)),
         (5, ok(base + 1, 1)),
         (5, ok(base + 2, 2)),
-        (5, AppendOutcome::Ok { prior: vec![Some(base + 1)], first: 0, count: 0 }),
-        (5, AppendOutcome::Ok { prior: vec![Some(base + 2), Some(base + 3)], first: base + 4, count: 1 }),
+        (5, AppendOutcome::Ok { prior: vec![Some(base + 1)], first: 0, count: 0, dropped: Vec::new() }),
+        (
+            5,
+            AppendOutcome::Ok {
+                prior: vec![Some(base + 2), Some(base + 3)],
+                first: base + 4,
+                count: 1,
+                dropped: Vec::new(),
+            },
+        ),
         (5, AppendOutcome::Gap { expected: 5, got: SequenceNumber::Small(6) }),
     ];
     assert_eq!(rig.outcomes(6), expected);
@@ -294,7 +302,8 @@ fn sequence_numbers_are_checked_in_queue_order() {
     rig.claim("p", 6);
     assert_eq!(rig.claimed(), (4, Some(base + 4)));
     rig.append_as("p", 6, 3, &["{}", "{}", "{}"]);
-    let resumed = AppendOutcome::Ok { prior: vec![None, Some(base + 4)], first: base + 5, count: 1 };
+    let resumed =
+        AppendOutcome::Ok { prior: vec![None, Some(base + 4)], first: base + 5, count: 1, dropped: Vec::new() };
     assert_eq!(rig.outcomes(1), [(6, resumed)]);
     rig.stop();
 }

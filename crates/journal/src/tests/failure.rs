@@ -223,7 +223,7 @@ fn failed_main_file_sync_keeps_the_wal() {
     assert!(failed(&rig.outcomes(1)), "commits stay disabled after the disk recovers");
     for command in [
         Command::SetExactlyOnce { stream: 1, exactly_once: true },
-        Command::Erase { stream: 1, offsets: vec![1], idempotency_key: None, now_us: 0 },
+        Command::Erase { stream: 1, offsets: vec![1], idempotency_key: None, now_us: 0, replacements: None },
         Command::PurgeErased { stream: 1, cursor: ErasedRowPurgeCursor::default() },
         Command::Scrub { is_first_step: true },
     ] {

@@ -364,5 +364,5 @@ pub(super) fn block_texts(block: &EncodedFrameBatch) -> Vec<String> {
 }
 
 pub(super) fn ok(first: i64, count: u32) -> AppendOutcome {
-    AppendOutcome::Ok { prior: Vec::new(), first, count }
+    AppendOutcome::Ok { prior: Vec::new(), first, count, dropped: Vec::new() }
 }

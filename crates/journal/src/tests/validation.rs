@@ -60,7 +60,7 @@ fn merged_frames_get_their_own_verdicts_across_requests() {
     assert_eq!((&second.rows.body[..], &second.frames[..]), (&b"2\n3\n4\n5\n"[..], &[0..2, 2..3, 3..4][..]));
     assert_eq!(all_done.try_recv(), Err(TryRecvError::Empty));
     answer(&rig, &second, vec![Some(invalid()), None, None]);
-    let refused = AppendOutcome::Refused { refusals: vec![(1, invalid())], first: 1 };
+    let refused = AppendOutcome::Refused { refusals: vec![(1, invalid())], first: 1, dropped: Vec::new() };
     assert_eq!(rig.outcomes(2), [(7, refused), (8, ok(3, 1))]);
     assert_eq!(all_done.recv_timeout(TEST_TIMEOUT), Err(std::sync::mpsc::RecvTimeoutError::Disconnected));
     rig.stop();

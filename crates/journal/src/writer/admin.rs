@@ -63,8 +63,18 @@ impl WriterThread {
 
     fn with_command_context<T>(&mut self, work: impl FnOnce(&mut CommandContext<'_>) -> T) -> T {
         let (role, max_batch_bytes) = (TransactionRole::Local, self.store.settings.max_batch_bytes);
+        let max_unique_keys = self.store.settings.max_unique_keys;
         self.with_state(|connection, path, receipts, link, writer| {
-            work(&mut CommandContext { connection, path, receipts, link, role, max_batch_bytes, writer: Some(writer) })
+            work(&mut CommandContext {
+                connection,
+                path,
+                receipts,
+                link,
+                role,
+                max_batch_bytes,
+                max_unique_keys,
+                writer: Some(writer),
+            })
         })
     }
 

@@ -88,7 +88,12 @@ impl WriterThread {
 
     fn route(&mut self, group: &mut GroupCommitJobBatch, next: WriterJobOrStop) {
         match next {
-            WriterJobOrStop::Stop => group.stop = true,
+            WriterJobOrStop::Stop => {
+                self.resume(None);
+                group.stop = true;
+            }
+            WriterJobOrStop::Job(WriterJob::Hold { stream }) => self.hold(stream),
+            WriterJobOrStop::Job(WriterJob::Resume { stream }) => self.resume(Some(stream)),
             WriterJobOrStop::Job(WriterJob::SetInterest { stream, shard, on }) => {
                 self.sink.set_interest(stream, shard, on)
             }
@@ -98,8 +103,8 @@ impl WriterThread {
                 stopping.for_each(|state| state.is_draining = true);
                 // Requeue all jobs that were deferred for fairness between streams, so that the jobs of the stopping
                 // streams can finish quickly in a group commit. Jobs of other streams are deferred again.
-                self.admitted =
-                    self.ungrouped.drain().chain(self.backfill.drain()).chain(self.admitted.drain(..)).collect();
+                self.readmit_deferred();
+                self.resume(stream);
             }
             WriterJobOrStop::Job(WriterJob::Validated(result)) => self.on_validated(result),
             WriterJobOrStop::Job(WriterJob::AwaitValidation { stream, done }) => self.await_validation(stream, &done),
@@ -110,6 +115,7 @@ impl WriterThread {
                 }
             }
             WriterJobOrStop::Admitted(job) => {
+                let Some(job) = self.unless_held(job) else { return };
                 let state = job.stream().and_then(|stream| self.index.get(&stream)).map(|index| &self.streams[*index]);
                 let job = match state.filter(|state| !state.is_draining) {
                     Some(state) => {

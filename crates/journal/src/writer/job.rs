@@ -83,6 +83,17 @@ pub enum WriterJob {
         /// Journal id of the stream, or `None` for all streams.
         stream: Option<u32>,
     },
+    /// Holds back a stream's appends until [`WriterJob::Resume`], or until the stream drains. Its end offset is stable
+    /// once a later admin job runs, unless rows are erased.
+    Hold {
+        /// Journal id of the stream.
+        stream: u32,
+    },
+    /// Ends a [`WriterJob::Hold`].
+    Resume {
+        /// Journal id of the stream.
+        stream: u32,
+    },
     /// Delivers the verdicts that [`CommitResultListener::validate`] asked for.
     Validated(FrameValidationResult),
     /// Barrier for the frames that wait for a validator, which admin commands would otherwise overtake.
@@ -158,6 +169,8 @@ pub enum AppendOutcome {
         first: i64,
         /// Number of rows that the append stored, excluding duplicates.
         count: u32,
+        /// The rows that the stream's unique key dropped, as ascending indexes among those after `prior`.
+        dropped: Vec<u32>,
     },
     /// The publish frame was rejected because it skips sequence numbers after the publisher's last stored row.
     Gap {
@@ -172,6 +185,8 @@ pub enum AppendOutcome {
         refusals: Vec<(usize, FrameRefusal)>,
         /// Offset of the first row of the other frames; meaningless if there are none.
         first: i64,
+        /// The rows that the stream's unique key dropped, as ascending indexes among those of the other frames.
+        dropped: Vec<u32>,
     },
     /// The append failed for the given reason, and none of its rows were stored.
     CommitFailed(String),
@@ -185,6 +200,8 @@ pub enum AppendOutcome {
         ts_us: i64,
         /// Whether an earlier request with the same idempotency key inserted the rows.
         duplicate: bool,
+        /// Ascending indexes of the rows that the stream's unique key dropped; unknown, and empty, for a `duplicate`.
+        dropped: Vec<u32>,
     },
     /// The HTTP insert was rejected because its idempotency key was already used with a different request body.
     KeyReused,

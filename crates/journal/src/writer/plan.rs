@@ -5,24 +5,29 @@
 
 pub(crate) mod insert;
 use std::collections::{BTreeMap, HashMap};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
+use rusqlite::Connection;
 use streamcast_proto::{
-    AssignedOffset, CommitProof, DedupDecision, JournalStreamMetadata, OffsetAllocator, PublisherMarkCache,
-    PublisherSequenceMark, RowBatch, SequenceNumber,
+    AssignedOffset, CommitProof, DedupDecision, JournalStreamMetadata, MarkAdvance, OffsetAllocator,
+    PublisherMarkCache, PublisherSequenceMark, RowBatch, SequenceNumber,
 };
 use streamcast_sys::SharedStreamState;
 
 use super::job::{AppendOutcome, AppendRequest, SharedPublisherId};
 use super::store::{CommitFailure, insert_batch_sql};
 use super::validation::{FrameRefusal, StoredValidator};
+use crate::error::JournalError;
 use crate::storage::high_watermark::StreamUuidHash;
 use crate::storage::holes::TrailingOffsetHoleCache;
 use crate::storage::mark_history::UncommittedMarkHistory;
 use crate::storage::receipts::PendingIdempotencyReceipts;
 use crate::storage::timestamps::{TimestampRun, push_run};
+use crate::unique::UniqueKeyFilter;
+use crate::unique::table::KeyRun;
 
 /// A warning is logged if a stream's last timestamp is this far ahead of the wall clock.
 const CLOCK_SKEW_WARN_US: i64 = 300_000_000;
@@ -66,6 +71,11 @@ pub(crate) struct WriterStreamState {
     pub admitted_version: u64,
     /// Whether the broker is shutting down and has started its final publish to the Iceberg table.
     pub is_closed: bool,
+    /// The stream's record if it has a unique key, until its first append reads the stored keys.
+    pub unread_keys: Option<Box<JournalStreamMetadata>>,
+    pub unique: Option<Box<UniqueKeyFilter>>,
+    /// Whether the warning about keys that expire early was already logged.
+    pub warned_overflow: bool,
 }
 
 impl WriterStreamState {
@@ -96,7 +106,62 @@ impl WriterStreamState {
             validator: StoredValidator::default(),
             admitted_version: 0,
             is_closed: false,
+            unread_keys: record.unique.is_some().then(|| Box::new(record.clone())),
+            unique: None,
+            warned_overflow: false,
         }
+    }
+
+    /// Reads the stream's unique keys, unless it has none or they were read before.
+    pub(crate) fn read_unique_keys(
+        &mut self,
+        connection: &Connection,
+        path: &Path,
+        max_keys: usize,
+    ) -> Result<(), JournalError> {
+        if let Some(record) = &self.unread_keys {
+            self.unique = UniqueKeyFilter::read(connection, path, record, i64::MAX, max_keys)?.map(Box::new);
+            self.unread_keys = None;
+        }
+        Ok(())
+    }
+
+    /// Removes the duplicates from `rows`, which start at `first_offset`. Returns the keys of the remaining rows, and
+    /// the indexes of the removed ones.
+    fn drop_duplicates(&mut self, rows: &mut RowBatch, first_offset: i64, ts_us: i64) -> (KeyRun, Vec<u32>) {
+        let mut run = KeyRun { first_offset, ts_us, ..KeyRun::default() };
+        let mut dropped = Vec::new();
+        let Some(unique) = &mut self.unique else { return (run, dropped) };
+        unique.expire(ts_us);
+        run.keys.reserve(rows.count());
+        for (index, row) in (0..).zip(rows.iter()) {
+            match unique.admit(row, first_offset.saturating_add(run.keys.len() as i64), ts_us) {
+                Some(key) => run.keys.push(key),
+                None => dropped.push(index),
+            }
+        }
+        run.floor = unique.floor();
+        if unique.has_overflowed() && !self.warned_overflow {
+            self.warned_overflow = true;
+            tracing::warn!(
+                stream = self.name,
+                "the unique window has more than `max_unique_keys`; the oldest expire early"
+            );
+        }
+        if !dropped.is_empty() {
+            let mut kept = RowBatch::default();
+            let is_kept = |(index, _): &(u32, &[u8])| dropped.binary_search(index).is_err();
+            (0..).zip(rows.iter()).filter(is_kept).for_each(|(_, row)| kept.push(row));
+            *rows = kept;
+            self.shared
+                .iter()
+                .for_each(|it| _ = it.metrics.dropped_rows_total.fetch_add(dropped.len() as u64, Relaxed));
+        }
+        (run, dropped)
+    }
+
+    pub(crate) fn is_refused_for_space(&self) -> bool {
+        self.shared.as_ref().is_some_and(|shared| shared.status.get().is_refused_for_space)
     }
 
     /// Fencing check: returns `None` if the connection that sent `append` no longer holds its publisher id. Otherwise
@@ -142,6 +207,18 @@ pub(crate) struct UncommittedRowBatch {
     pub first: AssignedOffset,
     pub rows: RowBatch,
     pub runs: Vec<TimestampRun>,
+    /// The unique keys of the rows; empty if the stream has none.
+    pub keys: KeyRun,
+}
+
+/// The result of [`TransactionPlan::append_rows`].
+pub(crate) struct AppendedRows {
+    /// Offset of the first row; `None` if no row remained.
+    pub first: Option<AssignedOffset>,
+    pub count: u32,
+    pub ts_us: i64,
+    /// Ascending indexes of the rows that the stream's unique key dropped.
+    pub dropped: Vec<u32>,
 }
 
 impl UncommittedRowBatch {
@@ -161,6 +238,7 @@ pub(crate) enum PendingAppendOutcome {
         prior: Vec<Option<i64>>,
         first: Option<AssignedOffset>,
         count: u32,
+        dropped: Vec<u32>,
     },
     Gap {
         expected: u64,
@@ -169,6 +247,7 @@ pub(crate) enum PendingAppendOutcome {
     Refused {
         refusals: Vec<(usize, FrameRefusal)>,
         first: Option<AssignedOffset>,
+        dropped: Vec<u32>,
     },
     Fenced,
     Failed(String),
@@ -177,6 +256,7 @@ pub(crate) enum PendingAppendOutcome {
         count: u32,
         ts_us: i64,
         duplicate: bool,
+        dropped: Vec<u32>,
     },
     /// The HTTP insert is rejected because an insert with a different body already used its idempotency key. `by` is
     /// the first offset of that earlier insert.
@@ -194,6 +274,17 @@ pub(crate) enum HttpInsertFirstOffset {
     Uncommitted(AssignedOffset),
     /// First offset of an HTTP insert that an earlier transaction committed.
     Committed(i64),
+    /// The stream's end offset at an uncommitted insert whose rows were all dropped.
+    NoRows(i64),
+}
+
+impl HttpInsertFirstOffset {
+    pub(crate) fn get(self) -> i64 {
+        match self {
+            Self::Uncommitted(first) => first.get(),
+            Self::Committed(first) | Self::NoRows(first) => first,
+        }
+    }
 }
 
 /// Result of executing a planned transaction.
@@ -207,37 +298,40 @@ enum TransactionResult<'a> {
 impl PendingAppendOutcome {
     fn resolve(self, end: &TransactionResult<'_>) -> AppendOutcome {
         let failed = |detail: &str| AppendOutcome::CommitFailed(detail.to_owned());
+        // A transaction that has assigned offsets is never empty.
+        let durable = |first: Option<AssignedOffset>| match (first, end) {
+            (Some(first), TransactionResult::Committed(proof)) => first.into_durable(proof).get(),
+            _ => 0,
+        };
         match (self, end) {
             (_, TransactionResult::Failed(CommitFailure::Unavailable)) => AppendOutcome::Unavailable,
             (Self::Fenced, _) => AppendOutcome::Fenced,
             (Self::Failed(detail), _) => AppendOutcome::CommitFailed(detail),
             (Self::ReceiptsFull, _) => AppendOutcome::ReceiptsFull,
             (Self::StaleValidator, _) => AppendOutcome::StaleValidator,
-            (Self::Inserted { first: HttpInsertFirstOffset::Committed(first), count, ts_us, duplicate }, _) => {
-                AppendOutcome::Inserted { first, count, ts_us, duplicate }
-            }
+            (
+                Self::Inserted { first: HttpInsertFirstOffset::Committed(first), count, ts_us, duplicate, dropped },
+                _,
+            ) => AppendOutcome::Inserted { first, count, ts_us, duplicate, dropped },
             (Self::KeyReused { by: HttpInsertFirstOffset::Committed(_) }, _) => AppendOutcome::KeyReused,
             // If the transaction failed, report that failure for every remaining append. Even a rejection may have
             // depended on uncommitted data, such as an idempotency key used by an insert that was rolled back.
             (_, TransactionResult::Failed(CommitFailure::NotStored(detail))) => failed(detail),
             (Self::KeyReused { .. }, _) => AppendOutcome::KeyReused,
             (Self::Gap { expected, got }, _) => AppendOutcome::Gap { expected, got },
-            (Self::Refused { refusals, first: Some(first) }, TransactionResult::Committed(proof)) => {
-                AppendOutcome::Refused { refusals, first: first.into_durable(proof).get() }
+            (Self::Refused { refusals, first, dropped }, _) => {
+                AppendOutcome::Refused { refusals, first: durable(first), dropped }
             }
-            (Self::Refused { refusals, .. }, _) => AppendOutcome::Refused { refusals, first: 0 },
-            (Self::Appended { prior, first: Some(first), count }, TransactionResult::Committed(proof)) => {
-                AppendOutcome::Ok { prior, first: first.into_durable(proof).get(), count }
+            (Self::Appended { prior, first, count, dropped }, _) => {
+                AppendOutcome::Ok { prior, first: durable(first), count, dropped }
             }
-            (Self::Appended { prior, count, .. }, TransactionResult::Committed(_)) => {
-                AppendOutcome::Ok { prior, first: 0, count }
-            }
-            (Self::Appended { prior, .. }, TransactionResult::Empty) => AppendOutcome::Ok { prior, first: 0, count: 0 },
             (
-                Self::Inserted { first: HttpInsertFirstOffset::Uncommitted(first), count, ts_us, duplicate },
-                TransactionResult::Committed(proof),
-            ) => AppendOutcome::Inserted { first: first.into_durable(proof).get(), count, ts_us, duplicate },
-            (Self::Inserted { .. }, TransactionResult::Empty) => failed("rows were not written"),
+                Self::Inserted { first: HttpInsertFirstOffset::Uncommitted(first), count, ts_us, duplicate, dropped },
+                _,
+            ) => AppendOutcome::Inserted { first: durable(Some(first)), count, ts_us, duplicate, dropped },
+            (Self::Inserted { first: HttpInsertFirstOffset::NoRows(first), count, ts_us, duplicate, dropped }, _) => {
+                AppendOutcome::Inserted { first, count, ts_us, duplicate, dropped }
+            }
         }
     }
 }
@@ -263,7 +357,7 @@ pub(crate) struct TransactionPlan {
 impl TransactionPlan {
     /// Whether the transaction would write nothing.
     pub(crate) fn is_empty(&self) -> bool {
-        self.batches.is_empty()
+        self.batches.is_empty() && self.streams_with_marks.is_empty() && self.receipts.is_empty()
     }
 
     /// Whether any append awaits an outcome.
@@ -313,14 +407,15 @@ impl TransactionPlan {
         let writer = holder.principal.and_then(|principal| Some((append.claim.clone()?, principal)));
         let run = append.frames.digest.unwrap_or(holder.run);
         let pending = self.evaluate(stream, state, append, run, load);
-        if let (Some((publisher, principal)), PendingAppendOutcome::Appended { first: Some(_), .. }) =
+        if let (Some((publisher, principal)), PendingAppendOutcome::Appended { count, dropped, .. }) =
             (writer, &pending)
+            && (*count > 0 || !dropped.is_empty())
         {
             self.principals.entry(stream).or_default().entry(publisher).or_insert(principal);
         }
         self.merged_frames += match &pending {
             PendingAppendOutcome::Appended { first: Some(_), .. } => frames - 1,
-            PendingAppendOutcome::Refused { first: Some(_), refusals } => frames - refusals.len() - 1,
+            PendingAppendOutcome::Refused { first: Some(_), refusals, .. } => frames - refusals.len() - 1,
             _ => 0,
         };
         self.pending_outcomes.push((token, state.id, pending));
@@ -357,14 +452,15 @@ impl TransactionPlan {
         }
         let (Some(publisher), Some(first_seq)) = (append.claim, append.first_seq) else {
             let accepted = if frames.refusals.is_empty() { append.rows } else { frames.accepted_rows(&append.rows) };
-            let first = match self.append_rows(stream, state, accepted, 0, append.ts_us) {
-                Ok(taken) => taken.map(|(first, _)| first),
-                Err(detail) => return PendingAppendOutcome::Failed(detail),
+            return match self.append_rows(stream, state, accepted, 0, append.ts_us) {
+                Ok(AppendedRows { first, count, dropped, .. }) if frames.refusals.is_empty() => {
+                    PendingAppendOutcome::Appended { prior: Vec::new(), first, count, dropped }
+                }
+                Ok(AppendedRows { first, dropped, .. }) => {
+                    PendingAppendOutcome::Refused { refusals: frames.refusals, first, dropped }
+                }
+                Err(detail) => PendingAppendOutcome::Failed(detail),
             };
-            if !frames.refusals.is_empty() {
-                return PendingAppendOutcome::Refused { refusals: frames.refusals, first };
-            }
-            return PendingAppendOutcome::Appended { prior: Vec::new(), first, count: rows };
         };
         if state.marks.committed(&publisher).is_none() {
             match load(&publisher) {
@@ -374,33 +470,43 @@ impl TransactionPlan {
                 }
             }
         }
-        let prior = match state.marks.deduplicate(&publisher, &first_seq, rows) {
+        let mut prior = match state.marks.deduplicate(&publisher, &first_seq, rows) {
             Some(DedupDecision::Accept { prior }) => prior,
             Some(DedupDecision::Gap { expected }) => return PendingAppendOutcome::Gap { expected, got: first_seq },
             None => return PendingAppendOutcome::Failed(format!("the mark of {publisher:?} is not in memory")),
         };
-        let count = rows - prior.len() as u32;
-        if count == 0 {
-            return PendingAppendOutcome::Appended { prior, first: None, count };
+        if state.unique.is_some() {
+            // A resent row may have been dropped, and then has no offset.
+            prior.fill(None);
+        }
+        if prior.len() as u32 == rows {
+            return PendingAppendOutcome::Appended { prior, first: None, count: 0, dropped: Vec::new() };
         }
         // Duplicates are exempt from the validator. If a stored row were reported as rejected, its publisher would give
         // the sequence number to the next row, which would then be dropped as a duplicate.
         frames.refusals.retain(|(_, it)| !matches!(it, FrameRefusal::InvalidRow { index, .. } if *index < prior.len()));
         if !frames.refusals.is_empty() {
-            return PendingAppendOutcome::Refused { refusals: frames.refusals, first: None };
+            return PendingAppendOutcome::Refused { refusals: frames.refusals, first: None, dropped: Vec::new() };
         }
+        let next_offset = self.end_offset(stream, state);
         match self.append_rows(stream, state, append.rows, prior.len(), append.ts_us) {
-            Ok(taken) => {
-                let first = taken.map(|(first, _)| first);
-                if let Some(first) = first {
-                    state.marks.advance(&publisher, run, count, first);
-                    let before = state.marks.committed(&publisher).unwrap_or_default();
-                    self.streams_with_marks.entry(stream).or_default().push(publisher, before, run, first.get(), count);
+            Ok(AppendedRows { first, count, dropped, .. }) => {
+                let before = state.marks.committed(&publisher).unwrap_or_default();
+                let history = self.streams_with_marks.entry(stream).or_default();
+                for span in MarkAdvance::spans(next_offset, count, &dropped) {
+                    state.marks.advance(&publisher, run, span);
+                    history.push(Arc::clone(&publisher), before, run, span);
                 }
-                PendingAppendOutcome::Appended { prior, first, count }
+                PendingAppendOutcome::Appended { prior, first, count, dropped }
             }
             Err(detail) => PendingAppendOutcome::Failed(detail),
         }
+    }
+
+    /// The stream's end offset, including the rows of this transaction.
+    fn end_offset(&self, stream: usize, state: &WriterStreamState) -> i64 {
+        let batch = self.batch_by_stream.get(&stream).map(|slot| &self.batches[*slot]);
+        batch.map_or(state.end.durable(), |batch| batch.first.get() + i64::from(batch.count()))
     }
 
     /// Timestamp of the stream's last row, including the rows of this transaction.
@@ -408,8 +514,7 @@ impl TransactionPlan {
         self.batch_by_stream.get(&stream).map_or(state.last_ts_us, |slot| self.batches[*slot].last_ts_us())
     }
 
-    /// Appends `rows`, except the first `skip`, to the stream's batch. Returns their first offset and timestamp, or
-    /// `None` if no rows remain.
+    /// Appends `rows`, except the first `skip`, to the stream's batch. Duplicates of its unique key are dropped.
     pub(crate) fn append_rows(
         &mut self,
         stream: usize,
@@ -417,22 +522,19 @@ impl TransactionPlan {
         mut rows: RowBatch,
         skip: usize,
         ts_us: i64,
-    ) -> Result<Option<(AssignedOffset, i64)>, String> {
-        let count = (rows.ends.len() - skip) as u32;
-        if count == 0 {
-            return Ok(None);
+    ) -> Result<AppendedRows, String> {
+        if rows.count() == skip {
+            return Ok(AppendedRows { first: None, count: 0, ts_us, dropped: Vec::new() });
         }
         if state.is_fenced() {
             return Err(format!("this broker does not own stream {:?}", state.name));
         }
-        if state.shared.as_ref().is_some_and(|shared| shared.status.get().is_refused_for_space) {
+        if state.is_refused_for_space() {
             return Err(format!(
                 "the broker's disk is low on space, so stream {:?} accepts no rows for now",
                 state.name
             ));
         }
-        let first = state.end.assign(count).ok_or_else(|| format!("stream {:?} has no offsets left", state.name))?;
-        let slot = self.batch_by_stream.get(&stream).copied();
         let floor = self.last_ts_us(stream, state);
         if floor.saturating_sub(ts_us) > CLOCK_SKEW_WARN_US && !std::mem::replace(&mut state.warned_clock_skew, true) {
             let ahead_s = floor.saturating_sub(ts_us) / 1_000_000;
@@ -444,28 +546,35 @@ impl TransactionPlan {
             );
         }
         let ts_us = ts_us.max(floor).max(state.exclusive_ts_us.saturating_add(1));
-        match slot {
+        if skip > 0 {
+            let mut rest = RowBatch::default();
+            rest.append(&rows, skip);
+            rows = rest;
+        }
+        let (mut keys, dropped) = state.drop_duplicates(&mut rows, self.end_offset(stream, state), ts_us);
+        let count = rows.count() as u32;
+        if count == 0 {
+            return Ok(AppendedRows { first: None, count, ts_us, dropped });
+        }
+        let Some(first) = state.end.assign(count) else {
+            state.unique.iter_mut().for_each(|unique| unique.roll_back(&keys));
+            return Err(format!("stream {:?} has no offsets left", state.name));
+        };
+        match self.batch_by_stream.get(&stream) {
             Some(slot) => {
-                let batch = &mut self.batches[slot];
-                batch.rows.append(&rows, skip);
+                let batch = &mut self.batches[*slot];
+                batch.rows.append(&rows, 0);
                 push_run(&mut batch.runs, count, ts_us);
+                batch.keys.keys.append(&mut keys.keys);
+                batch.keys.ts_us = ts_us;
             }
             None => {
-                if skip > 0 {
-                    let mut rest = RowBatch::default();
-                    rest.append(&rows, skip);
-                    rows = rest;
-                }
                 self.batch_by_stream.insert(stream, self.batches.len());
-                self.batches.push(UncommittedRowBatch {
-                    stream,
-                    first,
-                    rows,
-                    runs: vec![TimestampRun { rows: count, ts_us }],
-                });
+                let runs = vec![TimestampRun { rows: count, ts_us }];
+                self.batches.push(UncommittedRowBatch { stream, first, rows, runs, keys });
             }
         }
-        Ok(Some((first, ts_us)))
+        Ok(AppendedRows { first: Some(first), count, ts_us, dropped })
     }
 
     /// After a successful commit, marks the streams' new end offsets and publisher sequence numbers as durable. Returns
@@ -502,7 +611,9 @@ impl TransactionPlan {
         failure: &CommitFailure,
     ) -> Vec<(u64, u32, AppendOutcome)> {
         for batch in &self.batches {
-            streams[batch.stream].end.rollback();
+            let state = &mut streams[batch.stream];
+            state.end.rollback();
+            state.unique.iter_mut().for_each(|unique| unique.roll_back(&batch.keys));
         }
         for stream in self.streams_with_marks.keys() {
             streams[*stream].marks.rollback();

@@ -137,6 +137,11 @@ impl JournalWriteConnection {
         Ok(mark.unwrap_or_default())
     }
 
+    /// Reads a stream's unique keys before its first append.
+    pub(crate) fn read_unique_keys(&self, state: &mut WriterStreamState) -> Result<(), JournalError> {
+        state.read_unique_keys(&self.connection, &self.path, self.settings.max_unique_keys)
+    }
+
     /// Looks up the unexpired receipt for an idempotency key.
     pub(crate) fn find_receipt(
         &self,
@@ -224,7 +229,7 @@ impl JournalWriteConnection {
     /// transaction, so that `BEGIN` and `COMMIT` are unnecessary.
     fn single_statement_batch<'a>(&self, plan: &'a TransactionPlan) -> Option<&'a UncommittedRowBatch> {
         let [batch] = plan.batches.as_slice() else { return None };
-        let whole = batch.rows.body.len() <= self.settings.max_batch_bytes;
+        let whole = batch.rows.body.len() <= self.settings.max_batch_bytes && batch.keys.keys.is_empty();
         (whole && plan.streams_with_marks().is_empty() && plan.receipts.is_empty() && !self.link.is_active())
             .then_some(batch)
     }
@@ -270,13 +275,17 @@ impl JournalWriteConnection {
             let state = &streams[batch.stream];
             self.insert(state, batch)?;
             body.iter_mut().for_each(|body| body.rows(state.id, batch));
+            if !batch.keys.keys.is_empty() {
+                batch.keys.write(&self.connection, state.id)?;
+            }
         }
         for (stream, history) in plan.streams_with_marks() {
             let state = &streams[*stream];
             let published_end = state.shared.as_ref().and_then(|shared| shared.lake.published_end());
-            let entry = history.to_entry(state.id, published_end.unwrap_or(0))?;
-            entry.write(&self.connection)?;
-            body.iter_mut().for_each(|body| body.mark_history(&entry));
+            if let Some(entry) = history.to_entry(state.id, published_end.unwrap_or(0))? {
+                entry.write(&self.connection)?;
+                body.iter_mut().for_each(|body| body.mark_history(&entry));
+            }
             for (publisher, mark) in state.marks.dirty() {
                 publisher_state::write_mark(&self.connection, state.id, publisher, mark)?;
                 body.iter_mut().for_each(|body| body.mark(state.id, publisher, mark));

@@ -103,9 +103,7 @@ impl PublishFrames {
         let frames = self.ranges(rows.count()).enumerate().filter(|(frame, _)| !is_refused(*frame));
         let mut accepted = RowBatch::default();
         for index in frames.flat_map(|(_, range)| range) {
-            accepted.body.extend_from_slice(rows.row(index));
-            accepted.body.push(b'\n');
-            accepted.ends.push(accepted.body.len() as u32);
+            accepted.push(rows.row(index));
         }
         accepted
     }
@@ -221,7 +219,9 @@ impl WriterThread {
             }
         }
         for stream in changed {
-            let deferred = self.ungrouped.drain().chain(self.backfill.drain()).chain(self.admitted.drain(..));
+            self.readmit_deferred();
+            let deferred = self.held.get_mut(&stream).map(std::mem::take).into_iter().flatten();
+            let deferred = deferred.chain(self.admitted.drain(..));
             let (mut jobs, others): (VecDeque<_>, _) = deferred.partition(|job| publisher_stream(job) == Some(stream));
             self.admitted = others;
             match self.validating.get_mut(&stream) {

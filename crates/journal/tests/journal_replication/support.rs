@@ -186,7 +186,7 @@ pub(crate) fn key(operation: IdempotentRequestKind, key: u8) -> IdempotencyKey {
 
 pub(crate) fn erase(stream: u32, offsets: Vec<i64>, key_number: Option<u8>) -> Command {
     let idempotency_key = key_number.map(|number| key(IdempotentRequestKind::Erase, number));
-    Command::Erase { stream, offsets, idempotency_key, now_us: streamcast_sys::now_us() }
+    Command::Erase { stream, offsets, idempotency_key, now_us: streamcast_sys::now_us(), replacements: None }
 }
 
 /// A journal with a running writer.
@@ -304,7 +304,7 @@ impl Node {
 }
 
 pub(crate) fn stored(first: i64, count: u32) -> Answer {
-    Answer::Outcome(AppendOutcome::Ok { prior: Vec::new(), first, count })
+    Answer::Outcome(AppendOutcome::Ok { prior: Vec::new(), first, count, dropped: Vec::new() })
 }
 
 /// Reads a stream's rows from offset `from` on, in the form of frames.

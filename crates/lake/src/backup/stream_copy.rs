@@ -282,7 +282,12 @@ impl<'a> StreamCopy<'a> {
             exactly_once: record.exactly_once,
             end_offset: record.end_offset,
             last_ts_us,
-            publishers: PublisherState { validator: self.reader.validator(record.id)?, marks, receipts: Vec::new() },
+            publishers: PublisherState {
+                validator: self.reader.validator(record.id)?,
+                marks,
+                receipts: Vec::new(),
+                loads: self.reader.exported_loads(record.id)?,
+            },
             files: Vec::new(),
         };
         Ok(JournalCopy { state, holes: hole_ranges, unsealed, other_files })

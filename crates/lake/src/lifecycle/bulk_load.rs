@@ -1,247 +1,252 @@
-//! Bulk load: input rows get the next offsets and are written directly to Parquet files, bypassing the journal.
+//! Bulk loads: rows are written directly to Parquet files, which one journal commit then adds to the stream
+//! (docs/internals/storage-format.md#loads).
 //!
-//! A file becomes part of the stream when the catalog records it; the journal's end offset is advanced afterwards, so
-//! every assigned offset has a row. A failure keeps the files committed before it.
+//! The files are written for the offsets at which the stream ended when the load began. If it has moved on, they are
+//! renumbered while the writer holds back its publishers.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, PoisonError, Weak};
 
-use streamcast_columnar::{BulkLoadRowBatch, IngestOptions, TableLayout};
-use streamcast_store::ObjectStoreClient;
+use streamcast_columnar::{BulkLoadRowBatch, TableLayout};
+use streamcast_journal::{Command, CommandOutcome, JournalAccess, JournalRowReader, LoadCommit};
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
 use streamcast_sys::{failpoint, now_us};
-use streamcast_table::{
-    BulkLoadFileReader, BulkLoadPrefetcher, FileNameFormat, IngestWriter, InputFile, LiveLogMetadata,
-    ParquetCodecError, ParquetWriteOptions,
-};
+use streamcast_table::{FileNameFormat, IngestWriter, ParquetWriteOptions, StagedParquetFile};
 
 use super::error::LifecycleError;
-use crate::catalog::{LogFileListView, NewParquetFileEntry, ParquetFileCatalog, ParquetFileOrigin};
-use crate::metadata::data_directory;
+use super::offline::data_root::DataRoot;
+use crate::MetadataError;
+use crate::catalog::{NewParquetFileEntry, ParquetFileOrigin};
+use crate::maintenance::MaintenanceError;
+use crate::maintenance::context::SharedMaintenanceResources;
+use crate::maintenance::gc::cleanup::remove_file_durably;
+use crate::maintenance::pipeline::{loading, publishing, sealing};
+use crate::maintenance::stream_state::StreamMaintenanceState;
 
-/// Input files and options of a bulk load.
-#[derive(Debug, Clone)]
-pub struct BulkLoadRequest<'a> {
-    /// Name of the target stream.
-    pub stream: &'a str,
-    /// Input files, loaded in this order.
-    pub sources: &'a [InputFile],
-    /// Parsing and conversion options.
-    pub options: &'a IngestOptions,
-    /// Number of leading rows to skip, counted from the first file, to resume an earlier load.
-    pub skip_rows: u64,
-}
+const ORIGIN: ParquetFileOrigin = ParquetFileOrigin::Ingested;
 
-/// Progress report of a bulk load.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct BulkLoadProgress {
-    /// Rows loaded so far, excluding skipped rows.
-    pub rows: u64,
-    /// Input bytes read so far.
-    pub bytes: u64,
-    /// Total size of the input files, in bytes.
-    pub bytes_total: u64,
-    /// Offset range that the bulk load has committed so far, which would survive a failure.
-    pub loaded: Option<CommittedBulkLoadRange>,
-}
-
-/// The durably committed part of a bulk load, and the input position at which to resume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CommittedBulkLoadRange {
-    /// Offset of the first loaded row.
-    pub start: i64,
-    /// Offset after the last loaded row. Equals `start` if no row was loaded.
-    pub end: i64,
-    /// Index of the first input file that is not fully loaded, or the number of files if all are.
-    pub source: usize,
-    /// Number of rows already loaded or skipped in the first input file that is not fully loaded.
-    pub source_rows: u64,
-}
-
-/// Failure of a bulk load. Rows committed before the failure remain in the stream.
-#[derive(Debug, thiserror::Error, miette::Diagnostic)]
-#[error("{cause}")]
-#[diagnostic(forward(cause))]
-pub struct BulkLoadError {
-    /// Offset range that the bulk load committed before it failed, or `None` if it failed before it started.
-    pub loaded: Option<CommittedBulkLoadRange>,
-    /// Error that stopped the bulk load.
-    pub cause: Box<LifecycleError>,
-}
-
-impl<E: Into<LifecycleError>> From<E> for BulkLoadError {
-    fn from(cause: E) -> Self {
-        Self { loaded: None, cause: Box::new(cause.into()) }
-    }
-}
-
-/// The log that a bulk load writes to, with its file size limits.
-pub(crate) struct BulkLoadTarget<'a> {
-    pub root: &'a Path,
-    pub catalog: &'a ParquetFileCatalog,
-    pub store: &'a ObjectStoreClient,
-    pub log: &'a LogFileListView,
-    pub live: &'a LiveLogMetadata,
-    pub layout: &'a TableLayout,
-    pub max_row_group_bytes: u64,
-    /// Size on disk at which an output file is closed.
-    pub file_bytes: u64,
-    /// Offset to assign to the first loaded row.
-    pub end: i64,
-    /// Timestamp of the stream's last row, in Unix microseconds. Loaded rows never get an earlier one.
-    pub last_ts_us: i64,
-}
-
-/// Validates the columns of every input file before loading starts, and returns their total size in bytes. Each file is
-/// closed again, since there may be more files than descriptors.
-pub(crate) fn validate_sources(load: &BulkLoadRequest<'_>, layout: &TableLayout) -> Result<u64, LifecycleError> {
-    load.sources.iter().try_for_each(|input| BulkLoadFileReader::check_columns(input, load.options, layout))?;
-    Ok(load.sources.iter().map(InputFile::bytes).sum())
-}
-
-/// Loads the input files. Calls `committed` with the end offset and timestamp of each Parquet file recorded in the
-/// catalog.
-pub(crate) fn run_load(
-    target: &BulkLoadTarget<'_>,
-    load: &BulkLoadRequest<'_>,
-    bytes_total: u64,
-    committed: &mut dyn FnMut(i64, i64) -> Result<(), LifecycleError>,
-    progress: &mut dyn FnMut(BulkLoadProgress),
-) -> Result<CommittedBulkLoadRange, BulkLoadError> {
-    let data = data_directory(target.root, &target.log.stream, &target.live.name, &target.log.location);
-    let directory = data.join(ParquetFileOrigin::Ingested.as_str());
-    let mut loader = BulkLoader {
-        target,
-        options: options(target, &directory),
-        directory,
-        writer: None,
-        next: target.end,
-        file_ts_us: 0,
-        loaded: CommittedBulkLoadRange { start: target.end, end: target.end, source: 0, source_rows: load.skip_rows },
-    };
-    let result = loader.load_all(load, bytes_total, committed, progress);
-    let loaded = loader.loaded;
-    result.map(|()| loaded).map_err(|cause| BulkLoadError { loaded: Some(loaded), cause: Box::new(cause) })
-}
-
-fn options(target: &BulkLoadTarget<'_>, directory: &Path) -> ParquetWriteOptions {
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let required_directory = target.store.required_ancestor(directory);
-    let defaults = ParquetWriteOptions::new(target.live.sort_by.as_deref().unwrap_or_default());
-    ParquetWriteOptions { threads, required_directory, ..defaults.with_max_row_group_bytes(target.max_row_group_bytes) }
-}
-
-struct BulkLoader<'a> {
-    target: &'a BulkLoadTarget<'a>,
+/// The rows of a load that is not committed, in temporary files. Dropping it deletes them.
+pub struct StagedLoad {
+    record: JournalStreamMetadata,
+    stream: Arc<StreamMaintenanceState>,
+    context: Weak<SharedMaintenanceResources>,
     options: ParquetWriteOptions,
-    directory: PathBuf,
-    /// Writer of the current output file.
+    files: Vec<StagedParquetFile>,
+    /// Writer of the last file.
     writer: Option<IngestWriter>,
-    /// Offset to assign to the next row.
-    next: i64,
-    /// Timestamp shared by all rows of the current output file.
-    file_ts_us: i64,
-    loaded: CommittedBulkLoadRange,
+    next_offset: i64,
+    ts_us: i64,
 }
 
-impl BulkLoader<'_> {
-    fn load_all(
-        &mut self,
-        load: &BulkLoadRequest<'_>,
-        bytes_total: u64,
-        committed: &mut dyn FnMut(i64, i64) -> Result<(), LifecycleError>,
-        progress: &mut dyn FnMut(BulkLoadProgress),
-    ) -> Result<(), LifecycleError> {
-        let mut report = BulkLoadProgress { bytes_total, ..BulkLoadProgress::default() };
-        let mut skip = load.skip_rows;
-        for (index, input) in load.sources.iter().enumerate() {
-            let source = BulkLoadFileReader::open(input, load.options, self.target.layout)?;
-            let (before, size, read) = (report.bytes, input.bytes(), source.bytes_read());
-            let mut rows = 0;
-            let reader = BulkLoadPrefetcher::start(source).map_err(|error| LifecycleError::TaskFailed {
-                stream: load.stream.to_owned(),
-                reason: error.to_string(),
-            })?;
-            for chunk in reader {
-                let mut chunk = chunk?;
-                let skipped = usize::try_from(skip).unwrap_or(usize::MAX).min(chunk.rows);
-                rows += chunk.rows as u64;
-                skip -= skipped as u64;
-                if skipped < chunk.rows {
-                    for column in &mut chunk.columns {
-                        *column = column.slice(skipped, chunk.rows - skipped);
-                    }
-                    chunk.rows -= skipped;
-                    self.append_chunk(&chunk)?;
-                    report.rows += chunk.rows as u64;
-                }
-                report.bytes = before + read.load(Relaxed).min(size);
-                progress(report);
-                if self.writer.as_ref().is_some_and(|writer| writer.is_full(self.target.file_bytes)) {
-                    self.commit((index, rows), committed)?;
-                    report.loaded = Some(self.loaded);
-                }
-            }
-            report.bytes = before + size;
-            progress(report);
-        }
-        if skip > 0 {
-            return Err(LifecycleError::SkipExceedsInput { skipped: load.skip_rows, rows: load.skip_rows - skip });
-        }
-        self.commit((load.sources.len(), 0), committed)
+impl std::fmt::Debug for StagedLoad {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("StagedLoad").field("stream", &self.record.name).finish_non_exhaustive()
+    }
+}
+
+impl StagedLoad {
+    /// The stream's record when the load began.
+    #[must_use]
+    pub fn record(&self) -> &JournalStreamMetadata {
+        &self.record
     }
 
-    fn append_chunk(&mut self, chunk: &BulkLoadRowBatch) -> Result<(), LifecycleError> {
-        let writer = match &mut self.writer {
-            Some(writer) => writer,
-            None => {
-                self.file_ts_us = now_us().max(self.target.last_ts_us).max(self.file_ts_us);
-                self.writer.insert(IngestWriter::create(self.target.layout, &self.directory, &self.options)?)
-            }
-        };
-        let end = self.next.checked_add(chunk.rows as i64);
-        let end =
-            end.ok_or_else(|| crate::MetadataError::OffsetsExhausted { stream: self.target.log.stream.clone() })?;
-        writer.push(chunk, self.next, self.file_ts_us)?;
-        self.next = end;
-        Ok(())
+    /// The layout that the rows must have.
+    #[must_use]
+    pub fn layout(&self) -> &TableLayout {
+        &self.stream.layout
     }
 
-    /// Finishes the current output file and records it in the catalog. `at` is the input position: file index and rows
-    /// consumed.
-    fn commit(
-        &mut self,
-        at: (usize, u64),
-        committed: &mut dyn FnMut(i64, i64) -> Result<(), LifecycleError>,
-    ) -> Result<(), LifecycleError> {
-        let Some(writer) = self.writer.take() else {
-            (self.loaded.source, self.loaded.source_rows) = at;
+    /// The provisional offset of the next row.
+    #[must_use]
+    pub fn next_offset(&self) -> i64 {
+        self.next_offset
+    }
+
+    /// Writes validated rows.
+    ///
+    /// # Errors
+    /// Fails if the stream was stopped since the load began, or on an I/O error. The load must then be dropped.
+    pub fn push(&mut self, rows: &BulkLoadRowBatch) -> Result<(), LifecycleError> {
+        let context = self.context()?;
+        if context.process.get().is_some() && context.headroom_bytes(&self.stream) == 0 {
+            return Err(LifecycleError::NoSpaceForLoad { stream: self.record.name.clone() });
+        }
+        if rows.rows == 0 {
             return Ok(());
-        };
-        let BulkLoadTarget { catalog, log, .. } = *self.target;
-        let staged = match writer.finish() {
-            Err(ParquetCodecError::NoRows) => return Ok(()),
-            finished => finished?,
-        };
-        let (start, end) = (staged.file().start, staged.file().end);
-        let name = FileNameFormat::StartOnly.new_name(start, end);
-        let path = self.directory.join(&name);
-        catalog.record_intent(log.id, ParquetFileOrigin::Ingested, &path, (start, end))?;
-        let mut file = staged.persist(&name)?;
-        failpoint("load: file written");
-        file.uri = format!("{}/data/{}/{name}", log.location, ParquetFileOrigin::Ingested.as_str());
-        let new = NewParquetFileEntry {
-            file,
-            path: Some(path),
-            tier: ParquetFileOrigin::Ingested,
-            local: true,
-            published: false,
-        };
-        catalog.append(log.id, &[new])?;
-        failpoint("load: catalog updated");
-        self.loaded.end = end;
-        (self.loaded.source, self.loaded.source_rows) = at;
-        committed(end, self.file_ts_us)?;
-        failpoint("load: journal advanced");
+        }
+        let end = self.next_offset.checked_add(rows.rows as i64).ok_or_else(|| self.offsets_exhausted())?;
+        let mut writer = self.writer.take().map_or_else(|| self.create_writer(), Ok)?;
+        writer.push(rows, self.next_offset, self.ts_us)?;
+        self.next_offset = end;
+        if writer.is_full(self.stream.target_compact_bytes()) {
+            self.files.push(writer.finish()?);
+        } else {
+            self.writer = Some(writer);
+        }
         Ok(())
+    }
+
+    /// Completes the last file, so that a commit has less to do.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn finish(&mut self) -> Result<(), LifecycleError> {
+        self.files.extend(self.writer.take().map(IngestWriter::finish).transpose()?);
+        Ok(())
+    }
+
+    fn context(&self) -> Result<Arc<SharedMaintenanceResources>, LifecycleError> {
+        self.context.upgrade().filter(|_| !self.stream.stopped.load(Relaxed)).ok_or_else(|| self.outdated())
+    }
+
+    fn outdated(&self) -> LifecycleError {
+        LifecycleError::LoadOutdated { stream: self.record.name.clone() }
+    }
+
+    fn offsets_exhausted(&self) -> MetadataError {
+        MetadataError::OffsetsExhausted { stream: self.record.name.clone() }
+    }
+
+    fn create_writer(&self) -> Result<IngestWriter, LifecycleError> {
+        Ok(IngestWriter::create(self.layout(), &self.stream.directory(ORIGIN), &self.options)?)
+    }
+
+    /// Gives the rows the offsets from `first_offset` on, and a timestamp after `last_ts_us`.
+    fn move_to(&mut self, first_offset: i64, last_ts_us: Option<i64>) -> Result<(), LifecycleError> {
+        let shift = first_offset - self.record.end_offset;
+        if shift == 0 {
+            return Ok(());
+        }
+        self.next_offset = self.next_offset.checked_add(shift).ok_or_else(|| self.offsets_exhausted())?;
+        self.ts_us = timestamp_after(last_ts_us);
+        for file in std::mem::take(&mut self.files) {
+            self.files.push(self.create_writer()?.renumber(&file, shift, self.ts_us)?);
+        }
+        Ok(())
+    }
+
+    /// Gives the files their final names. Their intents let the next start delete them unless the load was committed.
+    fn persist(&mut self, context: &SharedMaintenanceResources) -> Result<Vec<NewParquetFileEntry>, LifecycleError> {
+        let mut entries = Vec::new();
+        for staged in self.files.drain(..) {
+            let offsets = (staged.file().start, staged.file().end);
+            let name = FileNameFormat::StartOnly.new_name(offsets.0, offsets.1);
+            let path = self.stream.directory(ORIGIN).join(&name);
+            context.catalog.record_intent(self.stream.log, ORIGIN, &path, offsets)?;
+            let mut file = staged.persist(&name)?;
+            failpoint("load: file written");
+            file.uri = self.stream.uri(ORIGIN, &path);
+            entries.push(NewParquetFileEntry { file, path: Some(path), tier: ORIGIN, local: true, published: false });
+        }
+        Ok(entries)
+    }
+}
+
+fn timestamp_after(last_ts_us: Option<i64>) -> i64 {
+    now_us().max(last_ts_us.unwrap_or(0).saturating_add(1))
+}
+
+impl<J: JournalAccess> DataRoot<J> {
+    /// Begins a bulk load. Other publishers can go on until it is committed.
+    ///
+    /// # Errors
+    /// Fails if the stream is missing or retired, or on an I/O error.
+    pub fn begin_load(&mut self, stream: &str) -> Result<StagedLoad, LifecycleError> {
+        if self.peek_stream(stream)?.1.retirement.is_some() {
+            return Err(LifecycleError::Retired { stream: stream.to_owned() });
+        }
+        let (record, _) = self.register(stream)?;
+        if !self.lake.is_served(record.id) {
+            // Without background tasks, only this shows that the data root is stale or fenced.
+            self.drain_journal(&record)?;
+        }
+        let context = self.lake.context();
+        let stream = context.stream_by_name(stream)?;
+        stream.check_directory_mounted(&context)?;
+        let threads = std::thread::available_parallelism().map_or(1, usize::from);
+        Ok(StagedLoad {
+            options: ParquetWriteOptions { threads, ..stream.options.clone() },
+            stream,
+            context: Arc::downgrade(&context),
+            files: Vec::new(),
+            writer: None,
+            next_offset: record.end_offset,
+            ts_us: timestamp_after(self.journal.last_ts_us(record.id)?),
+            record,
+        })
+    }
+
+    /// Appends all rows of a load that has some, or none. `commit` lacks their offsets, timestamp and files, and its
+    /// completed record is returned. `is_outdated` runs once no publisher can add a row. The caller keeps other
+    /// operations away from the stream.
+    ///
+    /// # Errors
+    /// [`LifecycleError::LoadOutdated`] if the load must begin again. After an error of the journal or the catalog, the
+    /// load may be committed.
+    pub fn commit_load(
+        &mut self,
+        mut staged: StagedLoad,
+        mut commit: LoadCommit,
+        is_outdated: impl FnOnce(&JournalRowReader) -> Result<bool, MaintenanceError>,
+    ) -> Result<streamcast_journal::LoadRecord, LifecycleError> {
+        staged.finish()?;
+        let (context, stream, lake) = (staged.context()?, Arc::clone(&staged.stream), &self.lake);
+        // Files follow each other in offset order. Another node of a group continues from the table, so there the
+        // earlier rows must also be published.
+        let catch_up = || {
+            loading::attach_committed(&context, &stream)?;
+            lake.block_on(async {
+                sealing::seal_all(&context, &stream, stream.shared.end_offset.load(Relaxed), true).await?;
+                if context.is_replicated() { publishing::publish(&context, &stream).await } else { Ok(()) }
+            })
+        };
+        // Most of this work is done before the publishers have to wait.
+        catch_up()?;
+        self.journal.while_held(stream.id, |journal| {
+            let record = journal.record(&stream.name)?.filter(|record| record.id == stream.id);
+            let record = record.ok_or_else(|| staged.outdated())?;
+            if record.unique != staged.record.unique || context.read_journal(is_outdated)? {
+                return Err(staged.outdated());
+            }
+            catch_up()?;
+            staged.move_to(record.end_offset, journal.last_ts_us(stream.id)?)?;
+            let files = staged.persist(&context)?;
+            let paths: Vec<PathBuf> = files.iter().filter_map(|new| new.path.clone()).collect();
+            let discard = || {
+                for path in &paths {
+                    remove_file_durably(path)?;
+                    context.catalog.remove_intent(path)?;
+                }
+                Ok::<_, MaintenanceError>(())
+            };
+            if context.is_replicated() && !stream.is_local() {
+                for (new, path) in files.iter().zip(&paths) {
+                    if let Err(error) = lake.block_on(context.store.upload(path, &new.file.uri)) {
+                        discard()?;
+                        return Err(MaintenanceError::from(error).into());
+                    }
+                }
+            }
+            commit.load.offsets = record.end_offset..staged.next_offset;
+            commit.load.ts_us = staged.ts_us;
+            commit.load.files = paths.iter().filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect();
+            let load = commit.load.clone();
+            let _attaching = stream.attach_lock.write().unwrap_or_else(PoisonError::into_inner);
+            if journal.apply(Command::CommitLoad(Box::new(commit)))? == CommandOutcome::Outdated {
+                discard()?;
+                return Err(staged.outdated());
+            }
+            failpoint("load: journal advanced");
+            if context.is_replicated() {
+                stream.commit_attempted_end.fetch_max(load.offsets.end, Relaxed);
+            }
+            if let Err(error) = loading::attach(&context, &stream, &files) {
+                tracing::warn!(stream = stream.name, error = %error.coded(), "cannot record loaded files; will retry");
+            }
+            failpoint("load: catalog updated");
+            Ok(load)
+        })
     }
 }

@@ -368,14 +368,19 @@ pub enum LifecycleError {
         /// Path of the data root in use.
         root: PathBuf,
     },
-    /// Error: a bulk load was asked to skip more rows than its input files contain.
-    #[error("--skip-rows is {skipped}, but the files have {rows} rows")]
-    #[diagnostic(code(skip_exceeds_input), help("`--skip-rows` counts from the start of the first file."))]
-    SkipExceedsInput {
-        /// Number of input rows that the bulk load was asked to skip.
-        skipped: u64,
-        /// Number of rows in the input files.
-        rows: u64,
+    /// A bulk load cannot be committed, because its stream has changed in a way that concerns its rows.
+    #[error("stream {stream:?} changed during the load; nothing was loaded")]
+    #[diagnostic(code(load_outdated), help("Run the command again."))]
+    LoadOutdated {
+        /// Name of the stream.
+        stream: String,
+    },
+    /// A bulk load would use the space that the broker keeps free.
+    #[error("the broker's disk has no room for the load into stream {stream:?}; nothing was loaded")]
+    #[diagnostic(code(load_no_space), help("Free some disk space, and run the command again."))]
+    NoSpaceForLoad {
+        /// Name of the stream.
+        stream: String,
     },
 }
 

@@ -24,7 +24,7 @@ pub(crate) mod retirement;
 pub(crate) mod statistics;
 pub(crate) mod timestamp;
 
-pub use bulk_load::{BulkLoadError, BulkLoadProgress, BulkLoadRequest, CommittedBulkLoadRange};
+pub use bulk_load::StagedLoad;
 pub use context::{DataRootStorageHandles, StreamFlusher, StreamLifecycleDependencies};
 pub use delete::{StreamDeletionRequest, check_stream_deletable, check_stream_directory_owner, delete_published_data};
 pub use error::LifecycleError;

@@ -1,6 +1,7 @@
 //! Lifecycle tests on an offline data root.
 
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -12,7 +13,6 @@ use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata, Schema};
 use streamcast_sys::now_us;
 use streamcast_table::{IcebergTable, InputFile, PendingRetentionDeletion, StreamMetadata, UNKNOWN_TIMESTAMPS};
 
-use super::bulk_load::BulkLoadError;
 use super::reconciliation::reconcile_journal;
 use super::retention::run_retention;
 use super::retention_floor::first_offset_newer_than;
@@ -72,18 +72,20 @@ fn open(root: &Path) -> OfflineDataRoot {
     OfflineDataRoot::open(root, &MaintenanceRuntimeSettings::default()).expect("opened")
 }
 
-fn load(
-    root: &mut OfflineDataRoot,
-    path: &Path,
-    rows: std::ops::Range<i64>,
-) -> Result<CommittedBulkLoadRange, BulkLoadError> {
+/// Loads a row for each id of `rows`, and returns their offsets.
+fn load(root: &mut OfflineDataRoot, path: &Path, rows: Range<i64>) -> Result<Range<i64>, LifecycleError> {
     let lines: String = rows.map(|id| format!("{{\"id\":{id}}}\n")).collect();
     fs::write(path, lines).expect("written");
-    let sources = [InputFile::open(path).expect("opens")];
-    root.ingest(
-        &BulkLoadRequest { stream: "r", sources: &sources, options: &IngestOptions::default(), skip_rows: 0 },
-        &mut |_| {},
-    )
+    let mut staged = root.begin_load("r")?;
+    let input = InputFile::open(path).expect("opens");
+    for batch in streamcast_table::BulkLoadFileReader::open(&input, &IngestOptions::default(), staged.layout())? {
+        staged.push(&batch?)?;
+    }
+    let stream = staged.record().id;
+    let commit =
+        streamcast_journal::LoadCommit { stream, load: Default::default(), validator_version: 0, keys: Vec::new() };
+    let offsets = root.commit_load(staged, commit, |_| Ok(false))?.offsets;
+    root.flush("r", false).map(|_| offsets)
 }
 
 #[test]
@@ -170,28 +172,6 @@ fn journal_is_reconciled_with_metadata_after_crash() {
     let record = journal.streams().remove(0);
     assert_eq!((record.log.as_str(), record.floor), ("r-v2", Some(1)));
     assert_eq!(record.schema_canonical, second_schema().canonical());
-}
-
-#[test]
-fn failed_load_reports_committed_rows_and_can_resume() {
-    let (dir, path) = root_with_metadata();
-    let (good, bad) = (dir.path().join("a.ndjson"), dir.path().join("b.ndjson"));
-    fs::write(&good, "{\"id\":1}\n{\"id\":2}\n").expect("written");
-    fs::write(&bad, "{\"id\":3}\n{\"id\":\"x\"}\n").expect("written");
-    let mut root = open(&path);
-    let sources = [&good, &bad].map(|path| InputFile::open(path).expect("opens"));
-    let load = BulkLoadRequest { stream: "r", sources: &sources, options: &IngestOptions::default(), skip_rows: 0 };
-    let error = root.ingest(&load, &mut |_| {}).expect_err("a bad row");
-    assert_eq!(error.loaded.map(|loaded| loaded.end - loaded.start), Some(0), "no file of the log was complete");
-    assert!(error.to_string().contains("row 2"), "{error}");
-    let sources = [InputFile::open(&good).expect("opens")];
-    let loaded = root.ingest(
-        &BulkLoadRequest { stream: "r", sources: &sources, options: &IngestOptions::default(), skip_rows: 1 },
-        &mut |_| {},
-    );
-    assert_eq!(loaded.map(|loaded| (loaded.start, loaded.end)).expect("loaded"), (1, 2));
-    // The journal's end offset has advanced past the loaded row.
-    assert_eq!(root.report("r").expect("present").end_offset, 2);
 }
 
 #[test]

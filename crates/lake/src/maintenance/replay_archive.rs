@@ -232,7 +232,11 @@ impl ParquetReplayReader {
 
     /// Finds the first replayable rows at or above `offset`, in a finished log or else in the live log.
     fn locate(&self, stream: u32, offset: i64) -> Result<Option<(Arc<StreamMaintenanceState>, ArchivedRows)>, String> {
-        let Some((state, view)) = self.view(stream) else { return Ok(None) };
+        let Some((state, mut view)) = self.view(stream) else { return Ok(None) };
+        if offset >= view.sealed_end {
+            let _attached = state.attach_lock.read().unwrap_or_else(PoisonError::into_inner);
+            view = self.context.catalog.log(state.log).unwrap_or(view);
+        }
         if reaches_history(&state, &view, offset)
             && let Some(position) = state.history.locate(&self.context, &state, offset)?
         {

@@ -93,6 +93,7 @@ impl TableMaintenanceService {
             return Err(MaintenanceError::StillBlocked { stream: stream.record.name.clone() });
         }
         let state = Arc::new(StreamMaintenanceState::new(&self.context, stream)?);
+        super::pipeline::loading::attach_committed(&self.context, &state)?;
         let view = state.view(&self.context.catalog)?;
         startup_check::check_catalog(&self.context, &state, stream.record)?;
         state.shared.lake.update(&sealing::view_metrics(&view));

@@ -87,6 +87,9 @@ pub(crate) struct StreamMaintenanceState {
     pub sealed_frame_bytes: AtomicI64,
     /// Lock held while journal rows are sealed into a Parquet file, so a log has one seal at a time.
     pub seal_lock: Arc<Mutex<()>>,
+    /// Locked for writing from the commit of a bulk load until the catalog has its files. A read that may see the new
+    /// end offset locks it for reading before it lists the files.
+    pub attach_lock: std::sync::RwLock<()>,
     /// Lock held during a flush that a client is waiting for. Later clients queue on it and share the next flush.
     pub awaited_flush_lock: Arc<tokio::sync::Mutex<()>>,
     /// Task of the current awaited flush, joined when the stream is unregistered.
@@ -214,6 +217,7 @@ impl StreamMaintenanceState {
             history: ReplayHistory::default(),
             shared: Arc::clone(&stream.shared),
             sealed_frame_bytes: AtomicI64::new(0),
+            attach_lock: Default::default(),
             seal_lock: context.seal_lock(view.id),
             awaited_flush_lock: Arc::default(),
             awaited_flush_task: Mutex::default(),

@@ -204,6 +204,7 @@ fn matching_table(mut state: PublisherState, table_end: i64, holes: &[EmptyOffse
     };
     let is_accounted_for = |offset: i64| offset < table_end || offset < end && is_erased(offset);
     state.marks.retain(|mark| is_accounted_for(mark.last_offset));
+    state.loads.retain(|load| is_accounted_for(load.offsets.end - 1));
     state.receipts.retain(|receipt| match receipt.is_erasure {
         true => is_erased(receipt.first_offset),
         false => is_accounted_for(receipt.end_offset() - 1),
@@ -243,6 +244,7 @@ mod tests {
         let receipts = [(false, 1, 4), (true, 6, 1), (false, 8, 4), (false, 11, 2), (false, 25, 2), (true, 30, 3)];
         let state = PublisherState {
             validator: None,
+            loads: Vec::new(),
             marks: [9, 11, 12, 19, 21, 26].map(mark).to_vec(),
             receipts: receipts.map(receipt).to_vec(),
         };

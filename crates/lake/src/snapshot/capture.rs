@@ -57,7 +57,7 @@ impl TableMaintenanceService {
     }
 
     /// Returns a snapshot with every row of `stream` that was committed before the call, or `None` if there is no such
-    /// stream. Takes no lock that a publisher or maintenance waits for.
+    /// stream. Only the commit of a bulk load waits for it.
     ///
     /// About `max_copy_bytes` of unsealed rows are copied into the snapshot, where later erasures cannot reach them.
     ///
@@ -75,7 +75,10 @@ impl TableMaintenanceService {
             let metadata = self.metadata_of(&record)?;
             // Replays stop returning rows just before the metadata shows their expiry.
             let floor = metadata.first_offset().max(self.retention_floor(record.id).get());
+            let state = context.stream(record.id);
+            let attached = state.as_ref().map(|state| state.attach_lock.read());
             let snapshot = self.capture(&metadata, floor, &lease, max_copy_bytes);
+            drop(attached);
             // An error counts only if no migration or retention pass can have caused it.
             if self.metadata_of(&record)? == metadata {
                 return snapshot;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
-use crate::stream::offsets::{AssignedOffset, CommitProof};
+use crate::stream::offsets::CommitProof;
 use crate::wire::publish::SequenceNumber;
 
 /// Number of recently appended ranges kept per publisher, used to report the offsets of duplicate rows.
@@ -20,12 +20,48 @@ pub(crate) const MAX_CACHED_PUBLISHERS: usize = 4096;
 pub struct PublisherSequenceMark {
     /// Sequence number of the publisher's last row; 0 if there is none.
     pub last_seq: u64,
-    /// Offset of the publisher's last row; `None` while `last_seq` is 0.
+    /// Offset of the publisher's last row or, if that was dropped, of the stream's last row at the time; `None` while `last_seq` is 0.
     pub last_offset: Option<i64>,
     /// Id of the publishing process that sent the last row, from its `streamcast-run` header
     /// (docs/reference/protocol.md#runs); 0 if it sent no header. For [`crate::DIGEST_RUN_ID`], it is the digest
     /// that came with the last row.
     pub run: u64,
+}
+
+/// Consecutive rows of an exactly-once frame that were all stored, or all dropped by the stream's unique key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MarkAdvance {
+    /// The stream's end offset before these rows.
+    pub first_offset: i64,
+    /// Number of rows; positive.
+    pub rows: u32,
+    /// Whether the rows were dropped, and so have no offsets.
+    pub is_dropped: bool,
+}
+
+impl MarkAdvance {
+    /// Splits a frame's rows, of which `stored` got offsets from `first_offset` on, and those at the ascending indexes
+    /// `dropped` got none.
+    pub fn spans(mut first_offset: i64, stored: u32, mut dropped: &[u32]) -> impl Iterator<Item = Self> {
+        let total = stored + dropped.len() as u32;
+        let mut index = 0;
+        std::iter::from_fn(move || {
+            let leading = dropped.iter().zip(index..).take_while(|(found, expected)| *found == expected).count();
+            dropped = &dropped[leading..];
+            let is_dropped = leading > 0;
+            let rows = if is_dropped { leading as u32 } else { dropped.first().unwrap_or(&total) - index };
+            let span = Self { first_offset, rows, is_dropped };
+            index += rows;
+            first_offset = span.end_offset();
+            (rows > 0).then_some(span)
+        })
+    }
+
+    /// The stream's end offset after these rows.
+    #[must_use]
+    pub fn end_offset(self) -> i64 {
+        self.first_offset + if self.is_dropped { 0 } else { self.rows.into() }
+    }
 }
 
 /// Result of deduplicating an exactly-once publish frame against the publisher's last stored sequence number.
@@ -176,13 +212,13 @@ impl PublisherMarkCache {
         Some(DedupDecision::Accept { prior: entry.duplicate_offsets(first_seq, skip) })
     }
 
-    /// Records in the open transaction that `publisher` appended `rows` rows starting at `first_offset`, advancing its
-    /// last sequence number. `run` identifies the publishing process.
+    /// Advances the mark of `publisher` in the open transaction. `run` identifies the publishing process.
     ///
-    /// [`PublisherMarkCache::deduplicate`] must have accepted the frame in this transaction, and `rows` must exclude
-    /// its duplicates.
-    pub fn advance(&mut self, publisher: &Arc<str>, run: u64, rows: u32, first_offset: AssignedOffset) {
-        debug_assert!(rows > 0, "a frame of duplicates must not advance the mark");
+    /// [`PublisherMarkCache::deduplicate`] must have accepted the frame in this transaction, and `advance` must exclude
+    /// its resent rows.
+    pub fn advance(&mut self, publisher: &Arc<str>, run: u64, advance: MarkAdvance) {
+        let MarkAdvance { first_offset, rows, is_dropped } = advance;
+        debug_assert!(rows > 0, "a frame of resent rows must not advance the mark");
         let Some(entry) = self.entries.get_mut(publisher) else {
             debug_assert!(false, "publisher was not deduplicated in this transaction");
             return;
@@ -193,10 +229,12 @@ impl PublisherMarkCache {
             UncommittedPublisherMark { mark, ranges: VecDeque::new() }
         });
         let first_seq = uncommitted.mark.last_seq + 1;
-        push_range(&mut uncommitted.ranges, AppendedRowRange { first_seq, rows, first_offset: first_offset.get() });
+        if !is_dropped {
+            push_range(&mut uncommitted.ranges, AppendedRowRange { first_seq, rows, first_offset });
+        }
         uncommitted.mark = PublisherSequenceMark {
             last_seq: uncommitted.mark.last_seq + u64::from(rows),
-            last_offset: Some(first_offset.get() + i64::from(rows) - 1),
+            last_offset: Some(advance.end_offset() - 1),
             run,
         };
     }

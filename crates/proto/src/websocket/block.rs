@@ -16,6 +16,8 @@ pub struct EncodedFrameBatch {
     /// has not been sent those rows yet must switch from buffered frames to reading stored rows, so that it does not
     /// receive them.
     pub erased_offsets: Vec<i64>,
+    /// Whether the rows up to `end_offset` were bulk-loaded. Subscribers who want them read them by replay.
+    pub bypasses_feeds: bool,
 }
 
 impl EncodedFrameBatch {

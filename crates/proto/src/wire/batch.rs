@@ -32,6 +32,14 @@ impl RowBatch {
         self
     }
 
+    /// Appends one canonical row. The body must stay below 4 GiB.
+    #[inline]
+    pub fn push(&mut self, row: &[u8]) {
+        self.body.extend_from_slice(row);
+        self.body.push(b'\n');
+        self.ends.push(self.body.len() as u32);
+    }
+
     /// Appends the rows of `other`, except its first `skip` rows. The body must stay below 4 GiB.
     #[inline]
     pub fn append(&mut self, other: &RowBatch, skip: usize) {

@@ -28,6 +28,9 @@ pub struct StreamProgress {
     pub retention_floor: Option<i64>,
     /// Time since the sender last heard from the stream's origin, in microseconds; 0 on the origin.
     pub silence_us: u64,
+    /// Start and end offset of a backfill whose rows follow.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backfill: Option<(i64, i64)>,
 }
 
 #[derive(Serialize, Deserialize)]

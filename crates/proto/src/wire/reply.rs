@@ -19,15 +19,34 @@ const DETAIL_END_BYTES: usize = 1024;
 /// rows have consecutive offsets from `first`, which is `None` on a live-only stream.
 #[inline]
 pub fn push_ok_reply(out: &mut Vec<u8>, prior: &[Option<i64>], first: Option<i64>, count: u32) {
+    push_ok_reply_with_drops(out, prior, first, count, std::iter::empty());
+}
+
+/// Like [`push_ok_reply`], for `count` rows of which those at the ascending indexes `dropped` have no offset, because the
+/// stream's unique key dropped them. Returns their number.
+#[inline]
+pub fn push_ok_reply_with_drops(
+    out: &mut Vec<u8>,
+    prior: &[Option<i64>],
+    first: Option<i64>,
+    count: u32,
+    dropped: impl Iterator<Item = u32>,
+) -> u32 {
     out.reserve(24 + (prior.len() + count as usize) * 12);
     out.extend_from_slice(b"{\"ok\":[");
     let start = out.len();
     for &offset in prior {
         push_entry(out, offset);
     }
-    match first {
-        Some(first) => (0..i64::from(count)).for_each(|index| push_entry(out, Some(first + index))),
-        None => (0..count).for_each(|_| push_entry(out, None)),
+    let mut dropped = dropped.peekable();
+    let mut drops = 0;
+    for index in 0..count {
+        if dropped.next_if_eq(&index).is_some() {
+            drops += 1;
+            push_entry(out, None);
+        } else {
+            push_entry(out, first.map(|first| first + i64::from(index - drops)));
+        }
     }
     if out.len() > start {
         out.pop();
@@ -37,7 +56,12 @@ pub fn push_ok_reply(out: &mut Vec<u8>, prior: &[Option<i64>], first: Option<i64
         out.extend_from_slice(b",\"dup\":");
         out.extend_from_slice(itoa::Buffer::new().format(prior.len()).as_bytes());
     }
+    if drops > 0 {
+        out.extend_from_slice(b",\"dropped\":");
+        out.extend_from_slice(itoa::Buffer::new().format(drops).as_bytes());
+    }
     out.push(b'}');
+    drops
 }
 
 #[inline]

@@ -75,5 +75,5 @@ impl PubSubSessionHandler {
 /// Builds the successful publish result for `count` rows of a live-only stream. Such rows have no offsets, so the first
 /// offset is 0.
 fn live_outcome(count: u32) -> AppendOutcome {
-    AppendOutcome::Ok { prior: Vec::new(), first: 0, count }
+    AppendOutcome::Ok { prior: Vec::new(), first: 0, count, dropped: Vec::new() }
 }

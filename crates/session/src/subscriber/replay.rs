@@ -26,6 +26,10 @@ impl PubSubSessionHandler {
         let Some((max_bytes, reservation)) = engine.reserve_page(id) else { return };
         let accepts_deflate = engine.accepts_deflate(id);
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
+        if let Some(backfill) = session.align_with_backfills() {
+            self.send_progress(engine, id, Some(backfill));
+        }
+        let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
         let filter = session.row_filter();
         let Some(stream) = session.stream.journal_id else { return };
         let SubscriberPhase::Replay(replay) = &mut session.phase else { return };

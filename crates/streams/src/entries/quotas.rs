@@ -66,7 +66,7 @@ impl InsertRateLimits {
 
     /// Charges the rows of a valid body, and its idempotency key if it has one. That happens before the commit, which a
     /// client need not wait for.
-    pub(super) fn admit_rows(&self, rows: usize, has_key: bool) -> Result<(), QuotaExceeded> {
+    pub fn admit_rows(&self, rows: usize, has_key: bool) -> Result<(), QuotaExceeded> {
         let Some(account) = &self.0 else { return Ok(()) };
         let now = Instant::now();
         if has_key {

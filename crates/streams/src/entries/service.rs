@@ -218,6 +218,7 @@ pub struct StreamService {
     write_permit: Arc<Semaphore>,
     pub(super) read_cache: ReadCache,
     pub(super) ticker: ReaderWakeupTimer,
+    pub(crate) uploads: crate::load::Uploads,
 }
 
 /// The threads on which an operation runs. Each kind of waiting has its own, so that it cannot starve the others.
@@ -268,6 +269,7 @@ impl StreamService {
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),
             parse_pool: BlockingTaskLimiter::new(MAX_PARSING),
             validation_slots: Arc::new(Semaphore::new(MAX_PARSING - 1)),
+            uploads: Default::default(),
             erasure_pool: BlockingTaskLimiter::new(MAX_LARGE_ERASURES),
             compile_pool: BlockingTaskLimiter::new(MAX_COMPILING),
             create_pool: BlockingTaskLimiter::new(MAX_CREATING),

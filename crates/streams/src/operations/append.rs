@@ -1,4 +1,4 @@
-//! The `append` operation, with which a file is loaded into a running broker.
+//! The `append` operation, which commits JSON rows at the pace of the stream's subscribers.
 
 use std::time::{Duration, Instant};
 

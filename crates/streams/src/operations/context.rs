@@ -15,7 +15,7 @@ use crate::{StreamRegistryRecord, StreamService, read_declaration, read_declarat
 
 /// The admin operations on one data root. The caller has locked the data root, or in a running broker the name of the
 /// stream that it changes.
-pub(super) struct StreamOperations<'a, J> {
+pub(crate) struct StreamOperations<'a, J> {
     pub config: &'a BrokerConfig,
     pub root: &'a mut DataRoot<J>,
     /// The broker that serves the data root, if one does.
@@ -28,7 +28,7 @@ pub(super) fn declarations(journal: &impl JournalAccess) -> Result<Vec<StreamReg
 }
 
 impl<'a, J: JournalAccess> StreamOperations<'a, J> {
-    pub(super) fn manager(&self) -> Option<&'a StreamManager> {
+    pub(crate) fn manager(&self) -> Option<&'a StreamManager> {
         self.broker.map(|broker| &*broker.manager)
     }
 
@@ -38,7 +38,7 @@ impl<'a, J: JournalAccess> StreamOperations<'a, J> {
     }
 
     /// The stream's control API declaration, if it has one.
-    pub(super) fn declared(&self, name: &str) -> Result<Option<StreamRegistryRecord>, ServiceError> {
+    pub(crate) fn declared(&self, name: &str) -> Result<Option<StreamRegistryRecord>, ServiceError> {
         Ok(read_declaration(self.root.journal(), name)?)
     }
 
@@ -48,7 +48,7 @@ impl<'a, J: JournalAccess> StreamOperations<'a, J> {
         Ok(sync_declaration(self.root.journal_mut(), name, current.metadata.retirement.is_some())?)
     }
 
-    pub(super) fn record(&self, name: &str) -> Result<Option<JournalStreamMetadata>, ServiceError> {
+    pub(crate) fn record(&self, name: &str) -> Result<Option<JournalStreamMetadata>, ServiceError> {
         self.root.journal().record(name).map_err(ServiceError::from)
     }
 

@@ -6,7 +6,7 @@ use streamcast_proto::StreamNameError;
 
 use super::report::DeclarationSource;
 use crate::error::ServiceError;
-use crate::{AdminError, AdminErrorKind, ErrorKind, StreamRegistryError};
+use crate::{AdminError, AdminErrorKind, ErrorKind, LoadError, StreamRegistryError};
 
 /// A request that an admin operation rejects before changing anything.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
@@ -86,7 +86,7 @@ pub enum RejectedOperation {
 }
 
 /// The error for a stream that the data root does not have.
-pub(super) fn not_found(stream: &str) -> ServiceError {
+pub(crate) fn not_found(stream: &str) -> ServiceError {
     LifecycleError::StreamNotFound { stream: stream.to_owned() }.into()
 }
 
@@ -114,6 +114,9 @@ pub(super) fn kind_of(error: &ServiceError) -> AdminErrorKind {
     match error {
         ServiceError::Lifecycle(error) => kind_of_lifecycle(error),
         ServiceError::Backup(BackupError::Lifecycle(error)) => kind_of_lifecycle(error),
+        ServiceError::Load(LoadError::UnknownUpload | LoadError::Busy) => AdminErrorKind::Unavailable,
+        ServiceError::Load(LoadError::RowRejected { .. }) => AdminErrorKind::Failed,
+        ServiceError::Load(_) => AdminErrorKind::Invalid,
         ServiceError::Entries(error) => match error.kind {
             ErrorKind::Invalid => AdminErrorKind::Invalid,
             ErrorKind::NotFound | ErrorKind::Gone => AdminErrorKind::NotFound,
@@ -153,6 +156,7 @@ pub(super) fn kind_of(error: &ServiceError) -> AdminErrorKind {
 fn kind_of_lifecycle(error: &LifecycleError) -> AdminErrorKind {
     match error {
         LifecycleError::StreamNotFound { .. } => AdminErrorKind::NotFound,
+        LifecycleError::LoadOutdated { .. } => AdminErrorKind::Unavailable,
         LifecycleError::RowCountMismatch { .. }
         | LifecycleError::TaskFailed { .. }
         | LifecycleError::Maintenance(MaintenanceError::ThreadLimit(_)) => AdminErrorKind::Failed,
@@ -170,7 +174,6 @@ fn kind_of_lifecycle(error: &LifecycleError) -> AdminErrorKind {
         | LifecycleError::BufferReplicaFound { .. }
         | LifecycleError::UnpublishedBuffer { .. }
         | LifecycleError::Metadata(MetadataError::InvalidPrefix { .. })
-        | LifecycleError::SkipExceedsInput { .. }
         | LifecycleError::Journal(JournalError::InvalidName(_) | JournalError::DeclarationMismatch { .. }) => {
             AdminErrorKind::Invalid
         }

@@ -214,7 +214,7 @@ pub struct FlushedStream {
     pub table: String,
 }
 
-/// Result of `append` and `ingest`. Other publishers' rows may lie between the offsets of an `ingest`.
+/// Result of `append`.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct AppendedRows {
     pub rows: u64,

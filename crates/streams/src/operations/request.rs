@@ -8,6 +8,7 @@ use streamcast_auth::AuthAction;
 use streamcast_proto::{ColumnRolesUpdate, json};
 
 use super::admin_error::{AdminError, InvalidAdminRequest};
+use crate::{LoadArgs, LoadRowsArgs};
 
 /// One admin operation. Over HTTP, the variant's name in snake case is the last path segment and its fields are the
 /// JSON body.
@@ -53,7 +54,7 @@ pub enum AdminRequest {
         #[serde(default)]
         evict: bool,
     },
-    /// Commits rows atomically, once the stream's subscribers have room for them. `ingest` sends a file this way.
+    /// Commits rows atomically, once the stream's subscribers have room for them.
     Append {
         /// Stream name.
         stream: String,
@@ -61,6 +62,26 @@ pub enum AdminRequest {
         stream_id: String,
         /// One JSON object per line.
         rows: String,
+    },
+    /// Begins an upload, which loads files atomically.
+    LoadBegin(LoadArgs),
+    /// Adds rows to an upload.
+    LoadRows(LoadRowsArgs),
+    /// Commits the rows of an upload.
+    LoadCommit {
+        /// Stream name.
+        stream: String,
+        /// The id that `load_begin` returned.
+        upload: String,
+        /// Number of `load_rows` requests.
+        parts: u64,
+    },
+    /// Discards an upload.
+    LoadAbort {
+        /// Stream name.
+        stream: String,
+        /// The id that `load_begin` returned.
+        upload: String,
     },
     /// Makes a stream read-only.
     Retire {
@@ -263,12 +284,18 @@ impl AdminRequest {
     /// If the operation is unknown, or the body is not JSON or has missing, unknown or repeated members.
     pub fn parse(operation: &str, body: &[u8]) -> Result<Self, AdminError> {
         let invalid = |error: &dyn std::fmt::Display| InvalidAdminRequest(error.to_string());
+        let json_bytes = if operation == "load_rows" { memchr::memchr(b'\n', body) } else { None };
+        let (body, rest) = body.split_at(json_bytes.map_or(body.len(), |newline| newline + 1));
         let body = if body.trim_ascii().is_empty() { b"{}" } else { body };
         // A repeated key would silently drop a column from a schema.
         json::parse_unique(body).map_err(|error| invalid(&error))?;
         let members: Map<String, Value> = json::deserialize(body).map_err(|error| invalid(&error))?;
         let tagged = Map::from_iter([(operation.to_owned(), members.into())]);
-        Ok(serde_json::from_value(tagged.into()).map_err(|error| invalid(&error))?)
+        let mut request = serde_json::from_value(tagged.into()).map_err(|error| invalid(&error))?;
+        if let Self::LoadRows(args) = &mut request {
+            args.rows = rest.to_vec().into();
+        }
+        Ok(request)
     }
 
     /// Returns the operation's name and its JSON body.
@@ -300,6 +327,10 @@ impl AdminRequest {
             | Self::Retain(RetentionArgs { stream, .. })
             | Self::Flush { stream, .. }
             | Self::Append { stream, .. }
+            | Self::LoadBegin(LoadArgs { stream, .. })
+            | Self::LoadRows(LoadRowsArgs { stream, .. })
+            | Self::LoadCommit { stream, .. }
+            | Self::LoadAbort { stream, .. }
             | Self::Retire { stream }
             | Self::Revive { stream }
             | Self::Restore(RestoreStreamArgs { stream, .. })

@@ -45,7 +45,7 @@ impl<'a> From<&'a str> for StreamRef<'a> {
 
 /// The other work that an operation excludes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Locking {
+pub(crate) enum Locking {
     /// None, because the operation only reads.
     Nothing,
     /// The other operations on the stream.
@@ -94,6 +94,13 @@ impl StreamService {
             AdminRequest::Restore(args) => json!(self.restore(&args, None)?),
             AdminRequest::Delete { stream } => json!(self.delete(stream.as_str().into(), DeleteMode::Force, || {})?),
             AdminRequest::Append { stream, stream_id, rows } => json!(self.append(&stream, &stream_id, rows)?),
+            AdminRequest::LoadBegin(args) => json!(self.begin_upload(&args)?),
+            AdminRequest::LoadRows(args) => self.upload_rows(args).map(|()| json!({}))?,
+            AdminRequest::LoadCommit { stream, upload, parts } => json!(self.commit_upload(&stream, &upload, parts)?),
+            AdminRequest::LoadAbort { stream, upload } => {
+                self.abort_upload(&stream, &upload);
+                json!({})
+            }
             AdminRequest::Show { stream } => json!(self.show(stream.as_str().into())?),
             AdminRequest::Streams { stream } => {
                 let manager = &*self.manager;
@@ -156,7 +163,7 @@ impl StreamService {
         Ok(self.manager.begin_operation().map(drop).ok_or(RejectedOperation::BrokerUnavailable)?)
     }
 
-    pub(super) fn run<T>(
+    pub(crate) fn run<T>(
         self: &Arc<Self>,
         StreamRef { name, stream_id }: StreamRef<'_>,
         locking: Locking,

@@ -22,5 +22,6 @@ pub use error::IngestError;
 pub use infer::{infer_schema, infer_text_schema};
 pub use input::InputFile;
 pub use read_ahead::BulkLoadPrefetcher;
+pub use row_size::check_row_sizes;
 pub use source::BulkLoadFileReader;
 pub use writer::IngestWriter;

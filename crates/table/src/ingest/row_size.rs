@@ -15,7 +15,10 @@ const MAX_ESCAPE_BYTES: usize = 6;
 const MAX_SCALAR_BYTES: usize = 96;
 
 /// Fails at the first row whose frame could exceed `max_row_bytes`. Encodes the rows only if their values are long.
-pub(super) fn check_row_sizes(
+///
+/// # Errors
+/// [`IngestChunkError::InvalidRow`] with that row.
+pub fn check_row_sizes(
     batch: &BulkLoadRowBatch,
     layout: &TableLayout,
     max_row_bytes: usize,

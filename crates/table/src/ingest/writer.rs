@@ -33,6 +33,21 @@ impl IngestWriter {
         Ok(Self { layout: layout.clone(), writer: ParquetFileWriter::create(layout, directory, options)?, rows: 0 })
     }
 
+    /// Copies `file`, which a writer with the same arguments has finished, with `shift` added to each offset and `ts_us`
+    /// as each timestamp. It takes little more time than copying its bytes.
+    ///
+    /// # Errors
+    /// If the file cannot be read or written.
+    pub fn renumber(
+        mut self,
+        file: &StagedParquetFile,
+        shift: i64,
+        ts_us: i64,
+    ) -> Result<StagedParquetFile, ParquetCodecError> {
+        self.writer.copy_renumbered(file, shift, ts_us)?;
+        self.finish()
+    }
+
     /// Appends a chunk. Its rows get consecutive offsets from `first_offset` and the timestamp `ts_us` (microseconds).
     ///
     /// # Errors

@@ -26,7 +26,7 @@ impl InsertResponseChunkIterator {
     /// Creates the response for a committed batch.
     #[must_use]
     pub(crate) fn new(stream: Arc<DurableStream>, inserted: CommittedBatch) -> Self {
-        Self { stream, inserted, next: Some(inserted.first) }
+        Self { stream, next: Some(inserted.first), inserted }
     }
 }
 

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use serde_json::json;
 use streamcast_auth::AuthAction;
-use streamcast_streams::{MAX_LISTED, erasure_view};
+use streamcast_streams::{InsertRateLimits, MAX_LISTED, erasure_view};
 
 use super::entries::read_large_body;
 use super::query::QueryParams;
@@ -20,7 +20,14 @@ pub(crate) async fn erase(request: BatchApiRequestParts, body: Body) -> HandlerR
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
     let (_permit, body) = read_large_body(&request, body).await?;
     recheck.check(&stream.served.name)?;
-    let marker = request.service.erase(&stream, body, || recheck.check(&stream.served.name)).await?;
+    let authorize = |replacements: usize| {
+        if replacements > 0 {
+            find(&request, AuthAction::DataPublish)?;
+            InsertRateLimits(request.caller.quota_account()).admit_rows(replacements, false)?;
+        }
+        recheck.check(&stream.served.name)
+    };
+    let marker = request.service.erase(&stream, body, authorize).await?;
     Ok(response::json(StatusCode::OK, erasure_view(&stream, &marker).to_string()))
 }
 

@@ -127,6 +127,10 @@ pub(crate) struct InsertResponseDoc {
     batch_id: String,
     committed_at: String,
     inserted: u32,
+    #[schema(nullable = false)]
+    dropped: Option<u32>,
+    #[schema(nullable = false)]
+    dropped_indexes: Option<Vec<u32>>,
     duplicate: bool,
     start_cursor: String,
     committed_cursor: String,
@@ -198,6 +202,9 @@ pub(crate) struct EraseRowsRequestDoc {
     offsets: Option<Vec<i64>>,
     #[schema(nullable = false)]
     r#where: Option<Map<String, Value>>,
+    /// Entries to append in the same transaction.
+    #[schema(nullable = false, min_items = 1)]
+    replacements: Option<Vec<Map<String, Value>>>,
 }
 
 /// A committed erasure. `purgedAt` is set once the erased bytes are gone from storage.

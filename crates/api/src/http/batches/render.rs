@@ -39,7 +39,7 @@ pub(crate) fn insert_response_chunk(codec: &CursorCodec, batch: &CommittedBatch,
 
 /// Renders the summary members of an insert response, leaving the JSON object open.
 fn summary(codec: &CursorCodec, batch: &CommittedBatch) -> Vec<u8> {
-    let CommittedBatch { first, count, ts_us, duplicate } = *batch;
+    let CommittedBatch { first, count, ts_us, duplicate, dropped, ref dropped_indexes } = *batch;
     let mut out = Vec::with_capacity(320);
     push(&mut out, r#"{"batchId":""#);
     push(&mut out, &codec.batch_id(ts_us, first));
@@ -47,6 +47,14 @@ fn summary(codec: &CursorCodec, batch: &CommittedBatch) -> Vec<u8> {
     push(&mut out, &rfc3339_millis(ts_us));
     push(&mut out, r#"","inserted":"#);
     push_number(&mut out, i64::from(count));
+    if dropped > 0 {
+        push(&mut out, r#","dropped":"#);
+        push_number(&mut out, i64::from(dropped));
+    }
+    if !dropped_indexes.is_empty() {
+        push(&mut out, r#","droppedIndexes":"#);
+        push(&mut out, &serde_json::json!(dropped_indexes).to_string());
+    }
     push(&mut out, r#","duplicate":"#);
     push(&mut out, if duplicate { "true" } else { "false" });
     push(&mut out, r#","startCursor":""#);
@@ -236,7 +244,14 @@ mod tests {
     #[test]
     fn insert_response_has_the_documented_members() {
         let codec = codec();
-        let done = CommittedBatch { first: 7, count: 2, ts_us: 1_793_361_600_123_456, duplicate: true };
+        let done = CommittedBatch {
+            first: 7,
+            count: 2,
+            ts_us: 1_793_361_600_123_456,
+            duplicate: true,
+            dropped: 0,
+            dropped_indexes: Vec::new(),
+        };
         let response: serde_json::Value =
             serde_json::from_slice(&insert_response_chunk(&codec, &done, 7..9)).expect("json");
         assert_eq!(response["batchId"], codec.batch_id(done.ts_us, 7));

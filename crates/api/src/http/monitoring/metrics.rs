@@ -476,12 +476,15 @@ const SHARD_GAUGES: [PrometheusMetricDescriptor<ShardCounters, AtomicI64>; 11] =
     ),
 ];
 
-const STREAM_COUNTERS: [PrometheusMetricDescriptor<SharedStreamState, AtomicU64>; 6] = [
+const STREAM_COUNTERS: [PrometheusMetricDescriptor<SharedStreamState, AtomicU64>; 7] = [
     ("streamcast_stream_rows_total", "Rows that the stream has accepted since it was opened.", |stream| {
         &stream.metrics.rows_total
     }),
     ("streamcast_stream_frame_bytes_total", "Bytes of row frames encoded for the stream.", |stream| {
         &stream.frame_bytes_total
+    }),
+    ("streamcast_stream_dropped_rows_total", "Published rows that the unique key dropped as duplicates.", |stream| {
+        &stream.metrics.dropped_rows_total
     }),
     ("streamcast_stream_refused_frames_total", "Publish frames answered with bad_frame or rejected.", |stream| {
         &stream.metrics.refused_frames_total

@@ -1,6 +1,9 @@
 //! Planning of HTTP batch inserts, which may carry an idempotency key (docs/reference/http-api.md, "Idempotency").
 
-use super::{HttpInsertFirstOffset, PendingAppendOutcome, STREAM_STOPPED_MESSAGE, TransactionPlan, WriterStreamState};
+use super::{
+    AppendedRows, HttpInsertFirstOffset, PendingAppendOutcome, STREAM_STOPPED_MESSAGE, TransactionPlan,
+    WriterStreamState,
+};
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, PendingIdempotencyReceipt};
 use crate::writer::job::AppendRequest;
 
@@ -60,24 +63,23 @@ impl TransactionPlan {
         if insert.validator_version != state.validator.version {
             return PendingAppendOutcome::StaleValidator;
         }
-        let count = append.rows.ends.len() as u32;
+        if append.rows.count() == 0 {
+            return PendingAppendOutcome::Failed("a batch must have at least one row".to_owned());
+        }
         state.exclusive_ts_us = self.last_ts_us(stream, state).max(state.exclusive_ts_us);
-        let (first, ts_us) = match self.append_rows(stream, state, append.rows, 0, context.now_us) {
-            Ok(Some(taken)) => taken,
-            Ok(None) => return PendingAppendOutcome::Failed("a batch must have at least one row".to_owned()),
-            Err(detail) => return PendingAppendOutcome::Failed(detail),
-        };
+        let AppendedRows { first, count, ts_us, dropped } =
+            match self.append_rows(stream, state, append.rows, 0, context.now_us) {
+                Ok(appended) => appended,
+                Err(detail) => return PendingAppendOutcome::Failed(detail),
+            };
+        let no_rows = HttpInsertFirstOffset::NoRows(self.end_offset(stream, state));
+        let first = first.map_or(no_rows, HttpInsertFirstOffset::Uncommitted);
         state.exclusive_ts_us = ts_us;
         if let Some(IdempotencyKey { operation, key, body_hash }) = insert.idempotency_key {
             self.receipts
                 .insert((state.id, operation, key), PendingIdempotencyReceipt { body_hash, first, count, ts_us });
         }
-        PendingAppendOutcome::Inserted {
-            first: HttpInsertFirstOffset::Uncommitted(first),
-            count,
-            ts_us,
-            duplicate: false,
-        }
+        PendingAppendOutcome::Inserted { first, count, ts_us, duplicate: false, dropped }
     }
 
     /// Returns the outcome for an idempotency key already used in this or an earlier transaction; `None` if the key is
@@ -95,19 +97,14 @@ impl TransactionPlan {
             false => self.receipts.get(&(stream, idempotency_key.operation, idempotency_key.key.clone())),
         };
         let earlier = match pending {
-            Some(pending) => Some((
-                pending.body_hash,
-                HttpInsertFirstOffset::Uncommitted(pending.first),
-                pending.count,
-                pending.ts_us,
-            )),
+            Some(pending) => Some((pending.body_hash, pending.first, pending.count, pending.ts_us)),
             None => find_receipt(idempotency_key)?.map(|found| {
                 (found.body_hash, HttpInsertFirstOffset::Committed(found.first_offset), found.count, found.ts_us)
             }),
         };
         Ok(earlier.map(|(body_hash, first, count, ts_us)| {
             if body_hash == idempotency_key.body_hash {
-                PendingAppendOutcome::Inserted { first, count, ts_us, duplicate: true }
+                PendingAppendOutcome::Inserted { first, count, ts_us, duplicate: true, dropped: Vec::new() }
             } else {
                 PendingAppendOutcome::KeyReused { by: first }
             }

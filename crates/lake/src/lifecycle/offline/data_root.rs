@@ -20,9 +20,6 @@ use streamcast_table::{LiveLogMetadata, RetiredStreamMetadata, StreamMetadata};
 
 use crate::TableLocations as _;
 use crate::catalog::CATALOG_FILE;
-use crate::lifecycle::bulk_load::{
-    BulkLoadError, BulkLoadProgress, BulkLoadRequest, BulkLoadTarget, CommittedBulkLoadRange,
-};
 use crate::lifecycle::context::StreamLifecycleDependencies;
 use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::flusher::{JournalToTableFlusher, register_unserved_stream};
@@ -31,7 +28,7 @@ use crate::lifecycle::recovery::data_loss::{DataLossReport, plan_repair};
 use crate::lifecycle::recovery::restore::{RestoreOptions, RestoreOutcome, restore_stream};
 use crate::lifecycle::retention::{RetentionOutcome, preview_retention, run_retention, set_retention, update_metadata};
 use crate::lifecycle::retirement::{retire_stream, revive_stream};
-use crate::lifecycle::{bulk_load, finish_log, migration_plan, reconciliation};
+use crate::lifecycle::{migration_plan, reconciliation};
 use crate::maintenance::{MaintenanceRuntimeSettings, MaintenanceSettings, TableMaintenanceService};
 use crate::metadata::{
     MetadataInitOptions, MetadataStore, MetadataVersion, check_matches_journal, default_table_prefix, ensure_metadata,
@@ -108,6 +105,10 @@ impl OfflineDataRoot {
                 &record,
             );
             reconciliation::skip_if_corrupt(reconciled)?;
+            // An operation on the stream itself repeats this, and reports the error.
+            if let Err(error) = opened.lake.attach_committed_load(&record) {
+                tracing::warn!(stream = record.name, error = %error.coded(), "cannot complete an interrupted load");
+            }
         }
         // A copy that cannot take over can still be inspected. A command that writes one of its streams is refused.
         let records = opened.journal.streams();
@@ -436,58 +437,13 @@ impl<J: JournalAccess> DataRoot<J> {
     }
 
     /// Flushes the stream's journal rows to its table, evicts them from the journal and syncs the metadata copy.
-    fn drain_journal(&mut self, record: &JournalStreamMetadata) -> Result<(), LifecycleError> {
+    pub(crate) fn drain_journal(&mut self, record: &JournalStreamMetadata) -> Result<(), LifecycleError> {
         let flushed = self.lake.flush(&record.name)?;
         // The background tasks of a served stream evict its rows themselves.
         if !self.lake.is_served(record.id) {
             self.journal.apply(Command::Evict { stream: record.id, below: flushed.evictable_end })?;
         }
         Ok(self.lake.sync_metadata(&record.name)?)
-    }
-
-    /// Bulk-loads files at the end of a stream, calling `progress` periodically.
-    ///
-    /// # Errors
-    /// Fails if the stream is missing or retired, an input is invalid, or on an I/O error. The error reports the rows
-    /// already committed.
-    pub fn ingest(
-        &mut self,
-        load: &BulkLoadRequest<'_>,
-        progress: &mut dyn FnMut(BulkLoadProgress),
-    ) -> Result<CommittedBulkLoadRange, BulkLoadError> {
-        let (_, metadata) = self.peek_stream(load.stream)?;
-        if metadata.retirement.is_some() {
-            return Err(LifecycleError::Retired { stream: load.stream.to_owned() }.into());
-        }
-        let layout = finish_log::layout(load.stream, &metadata.live_log)?;
-        let bytes_total = bulk_load::validate_sources(load, &layout)?;
-        let (record, current) = self.register(load.stream)?;
-        let live = &current.metadata.live_log;
-        // Seal the rows still in the journal before bulk loading, because Parquet files must be added in offset order.
-        self.drain_journal(&record)?;
-        let log = self.lake.view(load.stream)?;
-        let target = BulkLoadTarget {
-            root: &self.root,
-            catalog: self.lake.catalog(),
-            store: self.lake.store(),
-            log: &log,
-            live,
-            layout: &layout,
-            max_row_group_bytes: self.lake.max_row_group_bytes(),
-            file_bytes: self.maintenance_settings(load.stream).target_compact_bytes,
-            end: record.end_offset,
-            last_ts_us: self.journal.last_ts_us(record.id)?.unwrap_or(0),
-        };
-        let journal = &mut self.journal;
-        let mut committed = |end, last_ts_us| {
-            Ok(journal.apply(Command::AdvanceEnd { stream: record.id, end, last_ts_us }).map(|_| ())?)
-        };
-        let loaded = bulk_load::run_load(&target, load, bytes_total, &mut committed, progress)?;
-        // Register the stream for maintenance again, so that the Iceberg commit records the end offset after the bulk
-        // load.
-        let published = self.register(load.stream).and_then(|_| Ok(self.lake.publish(load.stream)?));
-        published.map_err(|error| BulkLoadError { loaded: Some(loaded), cause: Box::new(error) })?;
-        Ok(loaded)
     }
 
     /// Returns a stream's journal record and metadata, creating the metadata if the stream was never served.
@@ -521,7 +477,7 @@ impl<J: JournalAccess> DataRoot<J> {
     }
 
     /// Returns a stream's record and metadata for validation, without creating metadata for an unserved stream.
-    fn peek_stream(&self, stream: &str) -> Result<(JournalStreamMetadata, StreamMetadata), LifecycleError> {
+    pub(crate) fn peek_stream(&self, stream: &str) -> Result<(JournalStreamMetadata, StreamMetadata), LifecycleError> {
         self.preview_unserved(stream)?
             .map_or_else(|| self.load_stream(stream).map(|(record, current)| (record, current.metadata)), Ok)
     }

@@ -31,7 +31,7 @@ struct PublisherStateVersion {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PublisherSyncStatus {
     version: Option<PublisherStateVersion>,
-    /// Whether the files are known to hold no marks and no receipts.
+    /// Whether the files are known to hold no marks, receipts or loads.
     has_no_entries: bool,
     /// Time at which an expired receipt must be removed, in Unix microseconds.
     expiry_due_us: Option<i64>,
@@ -101,7 +101,8 @@ pub(crate) async fn sync_before_commit(
     };
     state.recent = read(context, stream, move |reader, id| {
         let receipts = reader.receipts(id, from..receipts_end, usize::MAX, now_us)?;
-        Ok(PublisherState { validator: reader.validator(id)?, marks: reader.marks(id, &ends)?, receipts })
+        let loads = reader.exported_loads(id)?;
+        Ok(PublisherState { validator: reader.validator(id)?, marks: reader.marks(id, &ends)?, receipts, loads })
     })
     .await?;
     if state != stored.state {
@@ -115,7 +116,7 @@ pub(crate) async fn sync_before_commit(
     let first_expiry_us = expiries.chain(state.recent.receipts.iter().map(|receipt| receipt.kept_until_us)).min();
     *stream.publisher_sync.lock().unwrap_or_else(PoisonError::into_inner) = PublisherSyncStatus {
         version: Some(version),
-        has_no_entries: state.recent.marks.is_empty() && first_expiry_us.is_none(),
+        has_no_entries: state.recent.marks.is_empty() && state.recent.loads.is_empty() && first_expiry_us.is_none(),
         expiry_due_us: first_expiry_us.map(|at_us| at_us.saturating_add(EXPIRY_DELAY_US)),
     };
     Ok(())
@@ -139,7 +140,9 @@ fn read_version(reader: &JournalRowReader, stream: u32) -> Result<PublisherState
 }
 
 fn has_entries(reader: &JournalRowReader, stream: u32) -> Result<bool, JournalError> {
-    Ok(!reader.receipts(stream, i64::MIN..i64::MAX, 1, now_us())?.is_empty() || !reader.marks(stream, &[])?.is_empty())
+    Ok(!reader.receipts(stream, i64::MIN..i64::MAX, 1, now_us())?.is_empty()
+        || !reader.marks(stream, &[])?.is_empty()
+        || !reader.loads(stream, i64::MIN)?.is_empty())
 }
 
 /// Runs a journal query for the stream on the blocking pool.

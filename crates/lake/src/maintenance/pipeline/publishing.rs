@@ -12,7 +12,7 @@ use streamcast_table::{CommitOptions, IcebergTable, ParquetSource, read_data_fil
 use super::sealing::view_metrics;
 use super::{metadata_sync, publisher_sync, republish};
 use crate::boxed::boxed;
-use crate::catalog::{LogFileListView, ParquetFileEntry};
+use crate::catalog::{LogFileListView, ParquetFileEntry, ParquetFileOrigin};
 use crate::maintenance::consistency::fencing::fence_if_lost;
 use crate::maintenance::consistency::startup_check::check_table_not_ahead;
 use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
@@ -51,11 +51,17 @@ pub(crate) async fn publish(
 /// Returns the oldest unpublished files that fit in one commit.
 pub(super) fn next_commit(view: &LogFileListView) -> impl Iterator<Item = &Arc<ParquetFileEntry>> {
     let mut bytes = 0;
+    let mut count = 0;
+    let mut load_ts_us = None;
     let fits = move |file: &&Arc<ParquetFileEntry>| {
         bytes += file.size_bytes;
-        bytes == file.size_bytes || bytes <= MAX_BYTES_PER_COMMIT
+        count += 1;
+        // The files of a load, which share a timestamp, enter the table together.
+        let continues_load = load_ts_us == Some(file.ts_us);
+        load_ts_us = (file.tier == ParquetFileOrigin::Ingested).then_some(file.ts_us);
+        continues_load || count == 1 || (bytes <= MAX_BYTES_PER_COMMIT && count <= MAX_FILES_PER_COMMIT)
     };
-    view.files.iter().filter(|file| !file.published).take(MAX_FILES_PER_COMMIT).take_while(fits)
+    view.files.iter().filter(|file| !file.published).take_while(fits)
 }
 
 /// Whether the unpublished files need more than one commit.

@@ -243,6 +243,7 @@ fn seal(
             "cannot delete the file of a failed seal; will retry"
         );
     }
+    super::loading::attach_committed(context, stream)?;
     let view = stream.view(&context.catalog)?;
     let mut first = None;
     context.read_journal(|reader| {

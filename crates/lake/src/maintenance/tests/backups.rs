@@ -22,8 +22,13 @@ fn backup_retries_when_listed_files_are_replaced() {
         files_written += 1;
         // Erase one row of a file that is already copied, and one of a file that is not.
         if files_written == 2 {
-            let erase =
-                Command::Erase { stream: env.record.id, offsets: vec![7, 430], idempotency_key: None, now_us: 1 };
+            let erase = Command::Erase {
+                stream: env.record.id,
+                offsets: vec![7, 430],
+                idempotency_key: None,
+                now_us: 1,
+                replacements: None,
+            };
             let erased = writer.handle().apply(erase).expect("erased");
             assert!(matches!(erased, CommandOutcome::Erasure(RowErasureOutcome::Recorded(_))));
             env.lake.compact("t").expect("compacted");

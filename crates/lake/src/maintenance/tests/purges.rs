@@ -49,7 +49,13 @@ pub(super) fn erase(root: &Path, sort_by: &[&str], offsets: Vec<i64>) {
     let (journal, record) = journal(root, sort_by);
     let (sender, _done) = unbounded();
     let writer = journal.start(Box::new(CountingSink(sender)), Arc::new(ProcessState::new(1)), None).expect("starts");
-    let erased = writer.handle().apply(Command::Erase { stream: record.id, offsets, idempotency_key: None, now_us: 1 });
+    let erased = writer.handle().apply(Command::Erase {
+        stream: record.id,
+        offsets,
+        idempotency_key: None,
+        now_us: 1,
+        replacements: None,
+    });
     assert!(matches!(erased, Ok(CommandOutcome::Erasure(RowErasureOutcome::Recorded(_)))), "{erased:?}");
     writer.stop(Duration::from_secs(60)).expect("stops");
 }

@@ -83,7 +83,8 @@ impl WriterHarness {
                 let new = rows - prior.len() as u32;
                 if new > 0 {
                     let offset = self.end.assign(new).expect("room");
-                    self.marks.advance(publisher, expected, new, offset);
+                    let advance = MarkAdvance { first_offset: offset.get(), rows: new, is_dropped: false };
+                    self.marks.advance(publisher, expected, advance);
                     model.ranges.push((expected, new, offset.get()));
                 }
             }

@@ -1,4 +1,4 @@
-//! Erasure of entries, selected by id, offset or filter.
+//! Erasure of entries, selected by id, offset or filter. An amendment also appends their replacements.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use streamcast_journal::{
-    Command, CommandOutcome, CommittedRowErasure, IdempotencyKey, IdempotentRequestKind, ReplayFilter,
+    Command, CommandOutcome, CommittedRowErasure, IdempotencyKey, IdempotentRequestKind, ReplacementRows, ReplayFilter,
     RowErasureOutcome,
 };
 use streamcast_proto::CompiledFilter;
@@ -37,17 +37,23 @@ enum RowsToErase {
 struct EraseRowsRequest {
     key: Option<String>,
     target: RowsToErase,
+    /// Position of the `replacements` array in the body.
+    replacements: Option<JsonSpan>,
 }
 
 impl EraseRowsRequest {
     /// Parses an erasure request. Fails with `Invalid` if it is malformed and with `TooLarge` if it names too many
     /// entries.
     fn parse(stream: &DurableStream, body: &[u8]) -> Result<Self, RequestError> {
-        let (mut key, mut target) = (None, None);
+        let (mut key, mut target, mut replacements) = (None, None, None);
         for_each_member(body, &mut JsonScanner::new(body), |member, scanner| {
             let parsed = match member {
                 "idempotencyKey" => {
                     key = parse_idempotency_key(body, scanner)?;
+                    return Ok(());
+                }
+                "replacements" => {
+                    replacements = Some(scanner.value().map_err(syntax_error)?);
                     return Ok(());
                 }
                 "entryIds" => RowsToErase::Entries(parse_entry_ids(
@@ -64,7 +70,7 @@ impl EraseRowsRequest {
             }
         })?;
         let target = target.ok_or_else(|| RequestError::invalid("entryIds, offsets or where is missing"))?;
-        Ok(Self { key, target })
+        Ok(Self { key, target, replacements })
     }
 }
 
@@ -141,12 +147,12 @@ impl StreamService {
     /// # Errors
     /// `Conflict` if the idempotency key was used with another body or the stream has a history guard, `TooLarge` for
     /// too many entries, `Busy` if there is no memory for a large filter. Also any error of `reauthorize`, which is
-    /// called just before the erasure starts.
+    /// called just before the erasure starts, with the number of replacements. Those fail like the entries of an insert.
     pub async fn erase(
         self: &Arc<Self>,
         stream: &Arc<DurableStream>,
         body: Bytes,
-        reauthorize: impl FnOnce() -> Result<(), RequestError>,
+        reauthorize: impl FnOnce(usize) -> Result<(), RequestError>,
     ) -> Result<CommittedRowErasure, RequestError> {
         if self.manager.config().has_history_guard(&stream.served.name) {
             return Err(RequestError::guarded(&stream.served.name));
@@ -155,7 +161,7 @@ impl StreamService {
         let parse = move || EraseRowsRequest::parse(&of, &text);
         let is_long = body.len() > INLINE_BODY_BYTES;
         let parsed = if is_long { self.erasure_pool.run(parse).await } else { self.run_blocking(parse).await };
-        let EraseRowsRequest { key, target } = match parsed {
+        let EraseRowsRequest { key, target, replacements } = match parsed {
             Ok(read) => read,
             Err(error) => return self.replay_receipt_or(stream, body, error).await,
         };
@@ -164,6 +170,13 @@ impl StreamService {
             key,
             body_hash: Sha256::digest(&body).into(),
         });
+        let (replacements, rows_permit) = match replacements {
+            Some(span) => match self.check_replacements(stream, &body[span.start..span.end]).await {
+                Ok((rows, permit)) => (Some(Box::new(rows)), permit),
+                Err(error) => return self.find_receipt(stream, keyed).await?.ok_or(error),
+            },
+            None => (None, None),
+        };
         let (mut search_lock, mut permit) = (None, None);
         if let RowsToErase::Matching(predicate) = &target {
             permit = match self.reserve_filter_memory(predicate.memory_bytes()) {
@@ -185,11 +198,11 @@ impl StreamService {
                 search_lock = Some(Arc::clone(&stream.search_lock).lock_owned().await);
             }
         }
-        reauthorize()?;
+        reauthorize(replacements.as_ref().map_or(0, |it| it.rows.count()))?;
         let (service, stream) = (Arc::clone(self), Arc::clone(stream));
         Self::run_detached(async move {
-            let outcome = service.run_erasure(&stream, target, keyed).await;
-            drop(permit);
+            let outcome = service.run_erasure(&stream, target, keyed, replacements).await;
+            drop((permit, rows_permit));
             // The client's request may have timed out while searching for the rows to erase, so record the failure in
             // the audit log.
             if let (Some(_search_lock), Err(error)) = (search_lock, &outcome) {
@@ -240,13 +253,14 @@ impl StreamService {
         stream: &Arc<DurableStream>,
         target: RowsToErase,
         keyed: Option<IdempotencyKey>,
+        replacements: Option<Box<ReplacementRows>>,
     ) -> Result<CommittedRowErasure, RequestError> {
         let id = stream.journal_id;
         let offsets = match target {
             RowsToErase::Entries(offsets) => offsets,
             RowsToErase::Matching(filter) => self.find_matching(stream, filter).await?,
         };
-        let command = Command::Erase { stream: id, offsets, idempotency_key: keyed, now_us: now_us() };
+        let command = Command::Erase { stream: id, offsets, idempotency_key: keyed, now_us: now_us(), replacements };
         let outcome = self.run_write_command(command).await?;
         let CommandOutcome::Erasure(erasure) = outcome else { return Err(unexpected_outcome(&outcome)) };
         match erasure {
@@ -263,6 +277,19 @@ impl StreamService {
             RowErasureOutcome::ReceiptsFull => Err(RequestError::too_many_keys()),
             RowErasureOutcome::NotServed => self.check_served(stream).and_then(|()| Err(RequestError::not_served())),
             RowErasureOutcome::OffsetsExhausted => Err(RequestError::unavailable("the stream has no offsets left")),
+            RowErasureOutcome::StaleValidator => Err(super::insert::validator_changed()),
+            RowErasureOutcome::NothingToReplace => Err(RequestError::new(
+                ErrorKind::Conflict,
+                "nothing_to_replace",
+                "no entry matches, so nothing was changed",
+            )),
+            RowErasureOutcome::DuplicateKey { index, offset } => {
+                let other =
+                    offset.map_or("an earlier one".to_owned(), |offset| format!("the entry at offset {offset}"));
+                let message = format!("replacement {index} has the unique key of {other}, so nothing was changed");
+                Err(RequestError::new(ErrorKind::Conflict, "duplicate_key", message)
+                    .with_details(json!({"index": index})))
+            }
         }
     }
 

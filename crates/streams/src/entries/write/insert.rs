@@ -9,7 +9,7 @@ use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use streamcast_journal::{
     AppendOutcome, AppendRequest, HttpInsertPreconditions, IdempotencyKey, IdempotencyReceipt, IdempotentRequestKind,
-    PublishFrames, WriterJob,
+    PublishFrames, ReplacementRows, WriterJob,
 };
 use streamcast_proto::{PublishFrameParser, RowBatch, Schema};
 use streamcast_session::ServedStream;
@@ -50,7 +50,7 @@ pub enum InsertBodyFormat {
 }
 
 /// Offsets and timestamp of a committed insert.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommittedBatch {
     /// Offset of the batch's first entry.
     pub first: i64,
@@ -60,6 +60,10 @@ pub struct CommittedBatch {
     pub ts_us: i64,
     /// True if an earlier request with the same idempotency key committed the batch.
     pub duplicate: bool,
+    /// Number of the request's entries that the stream's unique key dropped.
+    pub dropped: u32,
+    /// Their ascending indexes in the request; unknown, and empty, for a `duplicate`.
+    pub dropped_indexes: Vec<u32>,
 }
 
 impl CommittedBatch {
@@ -79,7 +83,7 @@ struct ValidatedInsert {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-fn validator_changed() -> RequestError {
+pub(super) fn validator_changed() -> RequestError {
     RequestError::unavailable("the stream's validator changed during the insert; retry")
 }
 
@@ -118,9 +122,14 @@ impl StreamService {
             if let Err(exceeded) = rates.admit_rows(rows.count(), keyed.is_some()) {
                 return self.replay_insert_or(stream, body, exceeded.into()).await;
             }
+            let entries = rows.count() as u32;
             match self.commit(stream, &current, rows, keyed).await? {
-                AppendOutcome::Inserted { first, count, ts_us, duplicate } => {
-                    return Ok((CommittedBatch { first, count, ts_us, duplicate }, return_entry_ids));
+                AppendOutcome::Inserted { first, count, ts_us, duplicate, dropped: dropped_indexes } => {
+                    let dropped = entries.saturating_sub(count);
+                    return Ok((
+                        CommittedBatch { first, count, ts_us, duplicate, dropped, dropped_indexes },
+                        return_entry_ids,
+                    ));
                 }
                 AppendOutcome::KeyReused => return Err(RequestError::key_reused()),
                 AppendOutcome::ReceiptsFull => return Err(RequestError::too_many_keys()),
@@ -146,6 +155,27 @@ impl StreamService {
             }
         }
         Err(validator_changed())
+    }
+
+    /// Checks the JSON array `entries` like the rows of an insert, for an amendment. The permit covers their memory.
+    pub(super) async fn check_replacements(
+        &self,
+        stream: &Arc<DurableStream>,
+        entries: &[u8],
+    ) -> Result<(ReplacementRows, Option<OwnedSemaphorePermit>), RequestError> {
+        if stream.served.retired.is_some() {
+            return Err(RequestError::retired());
+        }
+        let id = stream.journal_id;
+        stream.sync_validator(&self.query(move |journal| journal.validator(id)).await?);
+        let current = stream.validator();
+        let body = [br#"{"entries":"#, entries, b"}"].concat().into();
+        let checked = self.parse(stream, &current, (body, InsertBodyFormat::Json), || Ok(())).await?;
+        let generation = stream.served.shared.generation;
+        Ok((
+            ReplacementRows { rows: checked.body.rows, generation, validator_version: current.version },
+            checked._permit,
+        ))
     }
 
     /// Reserves a slot for an insert that waits until its rows are in the Iceberg table. Returns `None` if the stream's
@@ -216,7 +246,10 @@ impl StreamService {
         let (id, body_hash) = (stream.journal_id, keyed.body_hash);
         match self.query(move |journal| journal.receipt(id, &keyed, now_us())).await? {
             Some(IdempotencyReceipt { body_hash: known, first_offset: first, count, ts_us }) if known == body_hash => {
-                Ok((CommittedBatch { first, count, ts_us, duplicate: true }, return_entry_ids))
+                Ok((
+                    CommittedBatch { first, count, ts_us, duplicate: true, dropped: 0, dropped_indexes: Vec::new() },
+                    return_entry_ids,
+                ))
             }
             Some(_) => Err(RequestError::key_reused()),
             None => Err(self.refuse_without_receipt(error).await),

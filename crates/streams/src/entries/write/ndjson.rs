@@ -1,4 +1,4 @@
-//! Validation and insertion of newline-delimited JSON rows, for `ingest`.
+//! Validation and insertion of newline-delimited JSON rows, for loads and the `append` operation.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -19,7 +19,7 @@ use crate::entries::validator::{CelValidator, with_validator_stack};
 /// # Errors
 /// `Unprocessable` listing the zero-based lines that fail, `Invalid` if `source` does not compile, `Unavailable` after
 /// the time limit.
-pub fn check_ndjson_rows(source: &str, ndjson: &[u8], schema: &Schema) -> Result<(), RequestError> {
+pub(crate) fn check_ndjson_rows(source: &str, ndjson: &[u8], schema: &Schema) -> Result<(), RequestError> {
     let schema = Some(schema);
     let check = || {
         let validator = CelValidator::compile_stored(source, &Default::default())?;

@@ -17,8 +17,8 @@ use parquet::schema::types::Type;
 use streamcast_columnar::TableLayout;
 use streamcast_sys::{IncrementalWritebackWriter, chown_to_parent_owner, create_dir_durable_below, throttle};
 
-use super::encodings;
 use super::staged_file::{StagedParquetFile, remove_temp_file};
+use super::{encodings, renumber};
 use crate::TableFileNames as _;
 use crate::codec::error::ParquetCodecError;
 use crate::codec::integrity::checksum::ChecksumWriter;
@@ -375,6 +375,42 @@ impl ParquetFileWriter {
         row_group.close()?;
         writer.flush()?;
         writer.inner_mut().end_group();
+        Ok(())
+    }
+
+    /// Copies the row groups of `source`, a finished file of this layout, with `shift` added to each offset and `ts_us`
+    /// as each timestamp. The declared columns are not decoded.
+    pub(crate) fn copy_renumbered(
+        &mut self,
+        source: &StagedParquetFile,
+        shift: i64,
+        ts_us: i64,
+    ) -> Result<(), ParquetCodecError> {
+        let file = File::open(source.temp_path()).map_err(ParquetCodecError::io("open", source.temp_path()))?;
+        let ParquetFileEncoder { mut writer, bands } =
+            self.start(&RecordBatch::new_empty(self.layout.arrow().clone()))?;
+        let mut copy = || {
+            let indices = vec![0, self.layout.timestamp_index()];
+            let system = ColumnSubsetEncoder::new(&writer, self.layout.arrow(), indices)?;
+            let schema = Arc::new(self.layout.arrow().project(&system.indices)?);
+            let metadata = renumber::read_metadata(&file)?;
+            for group in 0..metadata.metadata().num_row_groups() {
+                let mut columns = system.factory.create_column_writers(group)?;
+                for batch in renumber::system_columns(&file, &metadata, group, &schema, shift, ts_us)? {
+                    encode(&mut columns, &batch?, 1)?;
+                }
+                writer.flush()?;
+                writer.inner_mut().begin_group();
+                renumber::write_group(writer.next_row_group()?, &file, metadata.metadata(), group, columns)?;
+                writer.flush()?;
+                writer.inner_mut().end_group();
+            }
+            Ok::<_, ParquetError>(())
+        };
+        copy().map_err(ParquetCodecError::write(&self.temp_path))?;
+        self.encoder = Some(ParquetFileEncoder { writer, bands });
+        self.offsets = Some((source.file().start + shift, source.file().end - 1 + shift));
+        self.ts_us = Some((ts_us, ts_us));
         Ok(())
     }
 
