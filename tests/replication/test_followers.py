@@ -317,6 +317,32 @@ class FollowerJournalTests(FollowerCase):
         await load.publish()
         self.assertEqual(await receive(recent, 55), list(range(45, 56)))
 
+    async def test_a_follower_learns_of_expiry_and_retirement_from_the_log(self):
+        proxy = self.proxy()
+        leader, load = await self.member("a"), Load()
+        follower = await self.member("b", proxy)
+        await load.connect(leader)
+        await load.publish()
+        await self.wait_for_replica(follower, 6)
+        live, _ = await follower.attach("r", "?offset=1")
+        self.assertEqual(await receive(live, 5), [1, 2, 3, 4, 5])
+        leader.tool("flush", "r")
+        proxy.fail("deny", path="/tables/r/")
+        leader.tool("retain", "r", "--max-age", "1s", "--yes")
+        async with asyncio.timeout(TIMEOUT_S):
+            with self.assertRaisesRegex(Closed, "4416"):
+                while True:
+                    await follower.attach("r", "?offset=3")
+                    await asyncio.sleep(0.1)
+        leader.tool("retain", "r", "--max-age", "none", "--yes")
+        await load.publish()
+        self.assertEqual(await receive(live, 10), [6, 7, 8, 9, 10])
+        earliest, _ = await follower.attach("r", "?offset=0")
+        self.assertEqual(await receive(earliest, 10), [6, 7, 8, 9, 10])
+        self.assertEqual(list(follower.ids()), [6, 7, 8, 9, 10])
+        leader.tool("retire", "r", "--yes")
+        self.assertIn("1013", await closed(live))
+
     async def test_a_follower_that_was_outrun_loads_the_checkpoint(self):
         leader, load = await self.member("a"), Load()
         follower = await self.member("b")

@@ -142,7 +142,7 @@ pub use replication::apply::{AppliedChanges, LogApplyStep, LogRecord};
 pub use replication::body::body_sequence;
 pub use replication::checkpoint::{CheckpointStream, CheckpointSummary, export_checkpoint};
 pub use replication::commit_log::{CommitLog, CommitLogError, JournalHalt, ReplicationMonitor};
-pub use replication::state::{LogPosition, PublishedEnd, ReplicationState};
+pub use replication::state::{LogPosition, MetadataNotice, PublishedEnd, ReplicationState};
 pub use settings::JournalSettings;
 pub use storage::database::JOURNAL_FILE;
 pub use storage::eviction::WRITE_BURST_GRACE;

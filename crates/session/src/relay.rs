@@ -76,13 +76,15 @@ impl PubSubSessionHandler {
             return true;
         }
         let stream = session.stream();
-        let end_offset = self.hubs[stream.index as usize].frontier;
+        // After a promotion, the session still has the replica, whose retention floor no longer moves.
+        let hub = &self.hubs[stream.index as usize];
+        let end_offset = hub.frontier;
         let progress = StreamProgress {
             end_offset,
             rows_end: end_offset.map(|end| stream.shared.rows_end(end)),
             log_start: stream.floor,
             schema_start: stream.first_offset_fitting,
-            retention_floor: stream.durable().then(|| stream.retention_floor.get()),
+            retention_floor: stream.durable().then(|| hub.stream.retention_floor.get()),
             silence_us: stream.shared.upstream.as_ref().map_or(0, |link| link.silence().as_micros() as u64),
             backfill: backfill.map(|offsets| (offsets.start, offsets.end)),
         };

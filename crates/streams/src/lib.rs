@@ -68,7 +68,6 @@ pub use manager::lake_setup::{
 pub use manager::name_locks::StreamNameLockGuard;
 pub use manager::placement::check_not_replicated;
 pub use manager::probe::{OPEN_PROBE_TIMEOUT, check_responsive};
-pub use manager::replica::ReplicaRefresh;
 pub use manager::startup::StartupFailures;
 pub use manager::stream_manager::{NewStreamValidator, ReplicationProgress, StreamManager, StreamManagerParts};
 pub use manager::throttle::AdminOperationPermit;

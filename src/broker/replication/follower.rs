@@ -33,12 +33,6 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between attempts to read stream metadata that was not available.
 const METADATA_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Bounds of the interval at which all stream metadata is read again, for retirements and retention. Between them, the
-/// interval grows with the number of streams, which keeps the rate of requests to the bucket constant.
-const MIN_METADATA_INTERVAL: Duration = Duration::from_secs(2);
-const MAX_METADATA_INTERVAL: Duration = Duration::from_secs(60);
-const METADATA_INTERVAL_PER_STREAM: Duration = Duration::from_millis(100);
-
 /// Interval at which published rows are evicted.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -166,40 +160,28 @@ pub(super) struct ReplicaMaintainer {
     pub membership: GroupMembership,
 }
 
-/// The eviction progress of one stream.
-#[derive(Default)]
-struct EvictionState {
-    /// Offset below which retention has removed the rows from the table.
-    start_offset: i64,
-    evicted_below: i64,
-}
-
 impl ReplicaMaintainer {
     /// Runs until this node is promoted or stops.
     pub(super) fn run(self) {
-        let (mut refresh_at, mut retry_at, mut evict_at) = (Instant::now(), None, Instant::now());
-        let (mut evictions, mut last_error) = (HashMap::<u32, EvictionState>::new(), None);
+        let mut config = self.streams.config();
+        let mut refresh_at = Some(Instant::now());
+        let mut evict_at = Instant::now();
+        let mut evicted_below = HashMap::new();
+        let mut last_error = None;
         while !self.is_cancelled() {
-            let (now, mut error) = (Instant::now(), None);
+            let now = Instant::now();
+            let mut error = None;
             let has_changes = std::mem::take(&mut self.state.lock().has_stream_changes);
-            let is_full = now >= refresh_at;
-            if is_full || has_changes || retry_at.is_some_and(|at| now >= at) {
-                let refreshed = self.streams.refresh_replicas(&self.membership, is_full, || self.is_cancelled());
-                let is_complete = refreshed.as_ref().is_ok_and(|refreshed| !refreshed.is_incomplete);
-                retry_at = (!is_complete).then(|| Instant::now() + METADATA_RETRY_INTERVAL);
-                if is_full {
-                    let interval = METADATA_INTERVAL_PER_STREAM * evictions.len() as u32;
-                    refresh_at = now + interval.clamp(MIN_METADATA_INTERVAL, MAX_METADATA_INTERVAL);
-                }
-                let start_offsets =
-                    refreshed.map(|it| it.start_offsets).map_err(|it| error = Some(BrokerError::from(it)));
-                for (stream, start_offset) in start_offsets.unwrap_or_default() {
-                    evictions.entry(stream).or_default().start_offset = start_offset;
-                }
+            let previous_config = std::mem::replace(&mut config, self.streams.config());
+            if has_changes || !Arc::ptr_eq(&previous_config, &config) || refresh_at.is_some_and(|at| now >= at) {
+                let refreshed = self.streams.refresh_replicas(&self.membership, || self.is_cancelled());
+                let is_complete = matches!(refreshed, Ok(true));
+                refresh_at = (!is_complete).then(|| Instant::now() + METADATA_RETRY_INTERVAL);
+                error = refreshed.err().map(BrokerError::from);
             }
             if now >= evict_at {
                 evict_at = now + EVICTION_INTERVAL;
-                error = self.evict(&mut evictions).err().or(error);
+                error = self.evict(&mut evicted_below).err().or(error);
             }
             let error = error.map(|error| error.coded().to_string());
             if let Some(error) = error.filter(|error| last_error.as_ref() != Some(error) && !self.is_cancelled()) {
@@ -215,17 +197,19 @@ impl ReplicaMaintainer {
         progress.has_ended || progress.has_claimed
     }
 
-    fn evict(&self, evictions: &mut HashMap<u32, EvictionState>) -> Result<(), BrokerError> {
+    /// Evicts the published rows that have expired or exceed the limit. `evicted_below` has the progress, by journal id.
+    fn evict(&self, evicted_below: &mut HashMap<u32, i64>) -> Result<(), BrokerError> {
         let (mut journal, table) = (self.streams.journal(), self.streams.table());
         for published in journal.published_ends()?.into_iter().take_while(|_| !self.is_cancelled()) {
-            let (stream, eviction) = (published.stream, evictions.entry(published.stream).or_default());
+            let stream = published.stream;
             let replica = table.find_by_journal_id(stream);
             let end = replica.and_then(|it| load_end_offset(&it.shared.end_offset)).unwrap_or(published.end_offset);
             let kept = replica.and_then(|it| it.settings.max_replay).map_or(MAX_KEPT_ROWS, |it| it.min(MAX_KEPT_ROWS));
-            let below = published.end_offset.min(eviction.start_offset.max(end.saturating_sub_unsigned(kept)));
-            if below > eviction.evicted_below {
+            let floor = replica.map_or(0, |it| it.retention_floor.get());
+            let below = published.end_offset.min(floor.max(end.saturating_sub_unsigned(kept)));
+            if below > evicted_below.get(&stream).copied().unwrap_or(0) {
                 journal.apply(Command::Evict { stream, below })?;
-                eviction.evicted_below = below;
+                evicted_below.insert(stream, below);
             }
         }
         Ok(())

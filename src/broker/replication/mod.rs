@@ -2,8 +2,10 @@
 //!
 //! [`startup`] brings the journal to the end of the log, and claims it unless another node leads. A [`follower`] applies
 //! the log until it wins a claim, and [`router`] sends to the leader what it cannot serve. A [`leader`] appends the
-//! journal's transactions, and [`checkpointer`] keeps the log short. A leader becomes a follower by restarting the broker.
+//! journal's transactions, [`announcer`] adds the state of the tables, and [`checkpointer`] keeps the log short. A leader
+//! becomes a follower by restarting the broker.
 
+mod announcer;
 mod checkpointer;
 mod commit_log;
 mod error;

@@ -1,15 +1,12 @@
 //! [`ReplicationNode`]: the threads and state of a group's member. It follows until it wins a claim, then leads.
 
-use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use streamcast_journal::{
-    AdminJob, Command, CommitLog, Journal, JournalAccess, JournalHalt, PublishedEnd, ReplicationMonitor, WriterJob,
-};
+use streamcast_journal::{CommitLog, Journal, JournalAccess, JournalHalt, ReplicationMonitor};
 use streamcast_lake::{GroupMembership, TableMaintenanceService};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_replication::{Follower, Group, Leader, LogPosition};
@@ -17,6 +14,7 @@ use streamcast_streams::StreamManager;
 use streamcast_sys::{BackgroundNiceLevel, NodeRole, ThreadCpuAssignment, failpoint, try_pin_current_thread};
 use tokio::runtime::Runtime;
 
+use super::announcer::TableAnnouncer;
 use super::checkpointer::Checkpointer;
 use super::commit_log::{AsyncCommitLog, SyncCommitLog};
 use super::error::NodeError;
@@ -56,8 +54,6 @@ pub(crate) struct ReplicationNode {
     requests: Option<RequestSender>,
     journal: ReplicationMonitor,
     streams: Arc<OnceLock<Weak<StreamManager>>>,
-    /// The last published end that was sent to the log, by journal id.
-    published_ends: HashMap<u32, i64>,
     threads: Vec<JoinHandle<()>>,
     /// Dropped after the threads have been joined.
     runtime: Runtime,
@@ -83,7 +79,6 @@ impl ReplicationNode {
             requests: None,
             journal: journal.replication_monitor(),
             streams: Arc::default(),
-            published_ends: HashMap::new(),
             threads: Vec::new(),
             runtime,
         }
@@ -226,7 +221,7 @@ impl ReplicationNode {
         let Some(follower) = self.follower.take() else {
             self.streams.get_or_init(|| Arc::downgrade(streams));
             state.set_role(NodeRole::Leader);
-            return Ok(());
+            return self.start_announcer(streams);
         };
         let (runtime, cores) = (self.runtime.handle().clone(), self.plan.background.clone());
         let applier = LogApplier { state: Arc::clone(&state), streams: Arc::clone(streams), runtime };
@@ -242,26 +237,19 @@ impl ReplicationNode {
         })
     }
 
-    /// Logs how far the tables reach, so that followers can evict those rows. Does not wait.
-    pub(crate) fn log_published_ends(&mut self, streams: &StreamManager) {
-        if self.is_follower() || self.state.is_async() {
-            return;
+    fn start_announcer(&mut self, streams: &Arc<StreamManager>) -> Result<(), BrokerError> {
+        // No node follows an asynchronous log.
+        if self.state.is_async() {
+            return Ok(());
         }
-        let mut ends = Vec::new();
-        for served in streams.table().served() {
-            let (Some(stream), Some(end_offset)) = (served.journal_id, served.shared.lake.published_end()) else {
-                continue;
-            };
-            if self.published_ends.insert(stream, end_offset).unwrap_or(served.first_offset) != end_offset {
-                let logs =
-                    streams.lake().catalog().logs_of(&served.name, served.stream_id.as_deref().unwrap_or_default());
-                ends.extend(logs.last().map(|log| PublishedEnd { stream, log: log.name.clone(), end_offset }));
-            }
-        }
-        if !ends.is_empty() {
-            // A failure only delays the eviction until the next rows are published.
-            let _ = streams.jobs().send(WriterJob::Admin(AdminJob::command(Command::RecordPublished(ends), drop)));
-        }
+        let announcer = TableAnnouncer::new(Arc::clone(&self.state));
+        let streams = Arc::downgrade(streams);
+        let runtime = self.runtime.handle().clone();
+        let cores = self.plan.background.clone();
+        self.spawn("log-announce", "the table announcer", move || {
+            try_pin_current_thread(&cores);
+            announcer.run(&streams, &runtime);
+        })
     }
 
     /// Takes the change of role that is due, if any.

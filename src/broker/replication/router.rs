@@ -7,7 +7,9 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use streamcast_api::{RequestRouter, Route, RoutedRequest};
 use streamcast_journal::{AdminJob, JobSender, ReaderPoolHandle, WriterJob};
-use streamcast_proto::{OffsetQueryParam, ReplayDecision, ReplayStartRequest, RequestTarget, is_internal_stream};
+use streamcast_proto::{
+    OffsetQueryParam, ReplayDecision, ReplayStartPosition, ReplayStartRequest, RequestTarget, is_internal_stream,
+};
 use streamcast_session::{SharedServedStreams, load_end_offset};
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::timeout;
@@ -109,6 +111,9 @@ impl NodeRouter {
             let _ = timeout(CATCH_UP_WAIT, self.state.news.wait_for(|| (offset <= end()).then_some(()))).await;
         }
         let (offset, max_replay) = (stream.start_position(offset), stream.settings.max_replay);
+        if matches!(offset, ReplayStartPosition::At(offset) if offset < stream.retention_floor.get()) {
+            return false;
+        }
         let (reply, decision) = oneshot::channel();
         let request = ReplayStartRequest { offset, frontier: end(), max_replay };
         let _cancelled_on_drop = self.readers.resolve(journal_id, request, Box::new(move |it| drop(reply.send(it))));

@@ -35,7 +35,8 @@ pub(crate) struct ReplicationState {
     pub(super) process: Arc<ProcessState>,
     /// Only the methods of this type change it.
     node: Arc<Watched<NodeStatus>>,
-    /// Signals a change of the role or of the leader, a record that was applied, and the end of replication.
+    /// Signals a change of the role or of the leader, a record that was applied, work for the leader's threads, and the
+    /// end of replication.
     pub(super) news: ChangeSignal,
     /// Whether this node can serve as a follower. Otherwise it waits at startup, and stops when it is deposed.
     pub(crate) may_follow: bool,
@@ -90,6 +91,8 @@ pub(super) struct Progress {
     pub current_at: Option<Instant>,
     /// Whether applied records may call for other replicas.
     pub has_stream_changes: bool,
+    /// Journal ids of the streams whose retention floor has moved, until the announcer takes them.
+    pub expired_streams: HashSet<u32>,
 }
 
 #[derive(Debug)]
@@ -187,6 +190,21 @@ impl ReplicationState {
                 result = work => Some(result),
             }
         })
+    }
+
+    /// Blocks until `condition` holds or `limit` has passed. Returns `false` if the node stops first. A change that
+    /// fulfils the condition must be signalled through `news`.
+    pub(super) fn wait_until(
+        &self,
+        runtime: &Handle,
+        limit: Option<Duration>,
+        condition: impl Fn(&Progress) -> bool,
+    ) -> bool {
+        let wait = async {
+            let fulfilled = self.news.wait_for(|| condition(&self.lock()).then_some(()));
+            let _ = tokio::time::timeout(limit.unwrap_or(Duration::MAX), fulfilled).await;
+        };
+        self.block_on_until_ended(runtime, wait).is_some()
     }
 
     /// Records the node that leads, and closes the connections that were forwarded before.
@@ -315,5 +333,10 @@ impl ReplicationBarrier for ReplicationState {
             }
         }
         .boxed()
+    }
+
+    fn on_rows_expired(&self, stream: u32) {
+        self.lock().expired_streams.insert(stream);
+        self.news.notify();
     }
 }

@@ -64,7 +64,6 @@ impl RunningBroker {
                 checked_at = Some(Instant::now());
                 observe_clock();
                 self = self.check_data_root().inspect_err(|_| on_stopping())?;
-                self.replication.iter_mut().for_each(|node| node.log_published_ends(&self.streams));
             }
             if let Some(checked) = self.host.upgrades.as_ref().and_then(|upgrades| upgrades.take_checked()) {
                 let upgrade = Some(self.prepare_upgrade(checked));

@@ -22,7 +22,7 @@ use crate::error::JournalError;
 use crate::replication::apply::LogApplyStep;
 use crate::replication::body::BodyEncoder;
 use crate::replication::commit_log::ReplicationLink;
-use crate::replication::state::{self, PublishedEnd};
+use crate::replication::state::{self, MetadataNotice, PublishedEnd};
 use crate::storage::eviction::{OFFLINE_STEP, ONLINE_STEP};
 use crate::storage::publisher_owners;
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceiptCounter};
@@ -230,6 +230,8 @@ pub enum Command {
     /// Records how far streams are published, for the other nodes of a replication group. An end never decreases, and
     /// unknown streams are ignored.
     RecordPublished(Vec<PublishedEnd>),
+    /// Passes changes of stream metadata to the other nodes of a replication group. The journal does not store them.
+    AnnounceMetadata(Vec<MetadataNotice>),
     /// One step of [`JournalAccess::apply_log`](crate::JournalAccess::apply_log).
     #[serde(skip)]
     ApplyLog(LogApplyStep),
@@ -282,6 +284,7 @@ impl Command {
             | Self::RestoreDeclarations(_)
             | Self::AcceptOperation { .. }
             | Self::UpdateDeclaration { .. }
+            | Self::AnnounceMetadata(_)
             | Self::RemoveDeclaration { .. } => CommandReplication::Verbatim,
         }
     }
@@ -441,6 +444,9 @@ impl CommandContext<'_> {
             }
             Command::RemoveDeclaration { name } => self.remove_declaration(&name).map(done),
             Command::RecordPublished(ends) => self.record_published(&ends).map(done),
+            Command::AnnounceMetadata(_) => {
+                self.transact("announce stream metadata", |connection| state::touch(connection)).map(done)
+            }
             Command::ApplyLog(step) => self.apply_log_step(step).map(done),
         }
     }

@@ -9,7 +9,7 @@ use rusqlite::Connection;
 use streamcast_proto::{CommitProof, OffsetAllocator, PublisherMarkCache};
 
 use super::body::{BodyEntry, TransactionBody, invalid};
-use super::state::{self, LogPosition};
+use super::state::{self, LogPosition, MetadataNotice};
 use crate::admin::access::{JournalAccess, query};
 use crate::admin::command::{Command, CommandContext, CommandOutcome, StreamReference};
 use crate::admin::load::write_load;
@@ -50,6 +50,8 @@ pub struct AppliedChanges {
     pub deleted: Vec<String>,
     /// Whether a declaration or operation of the control API may have changed.
     pub has_registry_changes: bool,
+    /// The contents of each [`Command::AnnounceMetadata`], in order.
+    pub notices: Vec<MetadataNotice>,
 }
 
 /// One transaction of [`JournalAccess::apply_log`]: a single command, or consecutive bodies without commands.
@@ -141,6 +143,9 @@ fn apply_command(
         _ => &mut changes.changed,
     };
     list.extend(name.filter(|name| list.last() != Some(name)));
+    if let Command::AnnounceMetadata(notices) = command {
+        changes.notices.extend(notices);
+    }
     changes.has_registry_changes |= matches!(
         command,
         Command::Adopt { .. }

@@ -51,6 +51,17 @@ pub struct PublishedEnd {
     pub end_offset: i64,
 }
 
+/// The part of a stream's metadata that changes without any other trace in the journal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetadataNotice {
+    /// Journal id of the stream.
+    pub stream: u32,
+    /// First offset that retention has not expired.
+    pub retention_floor: i64,
+    /// Time of the retirement in microseconds since the Unix epoch, if the stream is retired.
+    pub retired_us: Option<i64>,
+}
+
 /// Reads the replication state; `None` if the journal is not in a group.
 pub(crate) fn read(connection: &Connection) -> rusqlite::Result<Option<ReplicationState>> {
     // A journal is read before its format is migrated.
@@ -70,6 +81,11 @@ pub(crate) fn read(connection: &Connection) -> rusqlite::Result<Option<Replicati
 pub(crate) fn advance_sequence(connection: &Connection, bodies: usize) -> rusqlite::Result<u64> {
     let sql = "UPDATE replication SET sequence = sequence + ?1 WHERE one = 1 RETURNING sequence";
     connection.prepare_cached(sql)?.query_row([bodies as i64], |row| row.get::<_, i64>(0)).map(|last| last as u64)
+}
+
+/// Rewrites the replication state unchanged, because only a transaction that writes a row is logged.
+pub(crate) fn touch(connection: &Connection) -> rusqlite::Result<()> {
+    connection.execute("UPDATE replication SET sequence = sequence", []).map(drop)
 }
 
 /// Stores `position` inside the caller's transaction, unless a later one is stored.

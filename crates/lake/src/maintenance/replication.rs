@@ -15,11 +15,14 @@ use crate::catalog::LogFileListView;
 /// Maximum wait for the replication log before a maintenance step fails.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Waits for a replication log that may lag behind the journal.
+/// The link to a replication log, which may lag behind the journal.
 pub trait ReplicationBarrier: Debug + Send + Sync {
     /// Resolves to `true` once another machine could recover every transaction committed before the call, or to `false`
     /// if replication has ended.
     fn wait(&self) -> BoxFuture<'_, bool>;
+
+    /// Reports that the retention floor of the stream with this journal id has moved. Must not block.
+    fn on_rows_expired(&self, stream: u32);
 }
 
 impl LogFileListView {

@@ -85,6 +85,10 @@ impl PubSubSessionHandler {
         }
         let floor = session.stream.retention_floor.get();
         match page {
+            // A follower's readers do not know the floor, and only the leader may refuse a replay.
+            _ if session.stream.is_replica && replay.next < floor => {
+                self.close(engine, id, &WebSocketCloseReason::LeaderUnavailable);
+            }
             ReplayPage::Failed(detail) if session.stream.is_replica => {
                 tracing::info!(detail, stream = session.stream.name, "a replay must continue on the leader");
                 self.close(engine, id, &WebSocketCloseReason::LeaderUnavailable);

@@ -3,11 +3,11 @@
 //! A replica has subscribers only, and no files or tables. It is optional, because the leader serves any stream that
 //! has none. When the follower is promoted, each stream takes the place of its replica and keeps the subscribers.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use streamcast_config::{BrokerConfig, StreamConfig};
-use streamcast_journal::{JournalAccess as _, LogRecord};
+use streamcast_journal::{JournalAccess as _, LogRecord, MetadataNotice};
 use streamcast_lake::GroupMembership;
 use streamcast_proto::{JournalStreamMetadata, Schema, check_durable_name};
 use streamcast_session::{ServedStream, SessionInboxMessage, load_end_offset};
@@ -23,28 +23,28 @@ use super::stream_manager::StreamManager;
 use crate::error::ServiceError;
 use crate::{DesiredStreamState, StreamRegistryRecord, read_declarations};
 
-/// Serializes changes of replicas with the application of the log. Holds `true` once a promotion has begun.
+/// Serializes changes of replicas with the application of the log.
 #[derive(Default)]
-pub(super) struct ReplicaGate(Mutex<bool>);
+pub(super) struct ReplicaGate(Mutex<GateState>);
+
+#[derive(Default)]
+struct GateState {
+    /// Whether a promotion has begun.
+    is_closed: bool,
+    /// Journal ids of the streams whose metadata was announced since the last refresh began, which may have read an
+    /// older version.
+    announced: HashSet<u32>,
+}
 
 impl ReplicaGate {
-    fn lock(&self) -> MutexGuard<'_, bool> {
+    fn lock(&self) -> MutexGuard<'_, GateState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns `None` once a promotion has begun.
-    fn enter(&self) -> Option<MutexGuard<'_, bool>> {
-        Some(self.lock()).filter(|is_closed| !**is_closed)
+    fn enter(&self) -> Option<MutexGuard<'_, GateState>> {
+        Some(self.lock()).filter(|gate| !gate.is_closed)
     }
-}
-
-/// The result of [`StreamManager::refresh_replicas`].
-#[derive(Default)]
-pub struct ReplicaRefresh {
-    /// Whether a stream's metadata was not available yet.
-    pub is_incomplete: bool,
-    /// Offset below which retention has removed rows, by journal id, for the streams whose metadata was read.
-    pub start_offsets: Vec<(u32, i64)>,
 }
 
 impl StreamManager {
@@ -63,7 +63,7 @@ impl StreamManager {
     /// # Errors
     /// Fails if a record does not continue the journal, or the journal cannot be written.
     pub fn apply_log(&self, records: &[LogRecord]) -> Result<bool, ServiceError> {
-        let _gate = self.replica_gate.lock();
+        let mut gate = self.replica_gate.lock();
         let changes = self.journal().apply_log(records)?;
         for name in changes.changed.iter().chain(&changes.deleted) {
             if let Some(replica) = self.replica_to_replace(name)? {
@@ -71,7 +71,28 @@ impl StreamManager {
                 self.attach_replica(&replica)?;
             }
         }
-        Ok(changes.has_registry_changes || !changes.created.is_empty() || !changes.changed.is_empty())
+        for notice in &changes.notices {
+            gate.announced.insert(notice.stream);
+            self.apply_notice(notice);
+        }
+        Ok(changes.has_registry_changes
+            || !changes.created.is_empty()
+            || !changes.changed.is_empty()
+            || !changes.notices.is_empty())
+    }
+
+    /// Hides a replica's expired rows, and stops the replica if its stream was retired or revived.
+    fn apply_notice(&self, notice: &MetadataNotice) {
+        let table = self.table();
+        let name = table.find_by_journal_id(notice.stream).map(|stream| stream.name.as_str());
+        let Some(replica) = name.and_then(|name| self.replica(name)) else { return };
+        if replica.journal_id != Some(notice.stream) {
+            return;
+        }
+        replica.retention_floor.set(notice.retention_floor);
+        if replica.retired.map(|(at_us, _)| at_us) != notice.retired_us {
+            self.stop_replica(&replica);
+        }
     }
 
     /// Returns the stream's replica if its subscribers can continue with the stream as the journal has it. Otherwise
@@ -99,44 +120,46 @@ impl StreamManager {
         }
     }
 
-    /// Starts a replica of each stream that the leader serves, and stops the others. With `rereads_metadata`, also
-    /// replaces those whose metadata has changed, which the log does not show.
+    /// Starts a replica of each stream that the leader serves, and stops the others. Returns `false` if a
+    /// stream's metadata was not available yet.
     ///
     /// # Errors
     /// Fails if the journal or a bucket cannot be read.
     pub fn refresh_replicas(
         &self,
         membership: &GroupMembership,
-        rereads_metadata: bool,
         is_cancelled: impl Fn() -> bool,
-    ) -> Result<ReplicaRefresh, ServiceError> {
-        let (config, journal, mut refresh) = (self.config(), self.journal(), ReplicaRefresh::default());
+    ) -> Result<bool, ServiceError> {
+        self.replica_gate.lock().announced.clear();
+        let config = self.config();
+        let journal = self.journal();
         let declarations = if config.registry.is_some() { read_declarations(&journal)? } else { Vec::new() };
         let declarations: HashMap<_, _> = declarations.iter().map(|it| (it.name.as_str(), it)).collect();
         let mut unread = Vec::new();
         for record in journal.streams()?.into_iter().filter(|record| check_durable_name(&record.name).is_ok()) {
             let declared = replica_config(&config, declarations.get(record.name.as_str()).copied(), &record);
             let settings = declared.as_ref().map(|declared| build::stream_settings(&config, declared));
-            let Some(_gate) = self.replica_gate.enter() else { return Ok(refresh) };
+            let Some(_gate) = self.replica_gate.enter() else { return Ok(true) };
             let mut replica = self.replica(&record.name);
             if let Some(outdated) = replica.take_if(|replica| Some(&replica.settings) != settings.as_ref()) {
                 self.stop_replica(&outdated);
             }
-            unread.extend(declared.filter(|_| rereads_metadata || replica.is_none()).map(|it| (record, it)));
-        }
-        for (record, declared) in unread.iter().take_while(|_| !is_cancelled()) {
-            match self.lake().read_group_metadata(membership, record)? {
-                Some(metadata) => {
-                    refresh.start_offsets.push((record.id, metadata.live_log.start_offset));
-                    self.start_replica(declared, record, &metadata)?;
-                }
-                None => refresh.is_incomplete = true,
+            if replica.is_none() {
+                unread.extend(declared.map(|it| (record, it)));
             }
         }
-        Ok(refresh)
+        let mut is_complete = true;
+        for (record, declared) in unread.iter().take_while(|_| !is_cancelled()) {
+            match self.lake().read_group_metadata(membership, record)? {
+                Some(metadata) => self.start_replica(declared, record, &metadata)?,
+                None => is_complete = false,
+            }
+        }
+        Ok(is_complete)
     }
 
-    /// Serves the stream `read` as `metadata` describes it, unless its log has changed since.
+    /// Serves the stream `read` as `metadata` describes it, unless its log or its metadata has changed since. Such a
+    /// change causes another refresh.
     fn start_replica(
         &self,
         declared: &StreamConfig,
@@ -147,14 +170,12 @@ impl StreamManager {
             return Ok(());
         };
         let summary = StreamMetadataSummary::new(self.root(), metadata, &schema);
-        let Some(_gate) = self.replica_gate.enter() else { return Ok(()) };
+        let Some(gate) = self.replica_gate.enter() else { return Ok(()) };
+        if gate.announced.contains(&read.id) {
+            return Ok(());
+        }
         let is_same_log = |now: &JournalStreamMetadata| now.stream_id == read.stream_id && now.log == read.log;
         let Some(record) = self.record(&read.name)?.filter(is_same_log) else { return Ok(()) };
-        match self.replica(&record.name) {
-            Some(replica) if replica.retired == summary.retired && replica.roles == summary.roles => return Ok(()),
-            Some(outdated) => self.stop_replica(&outdated),
-            None => {}
-        }
         let (shared, settings) =
             (build::new_state(declared, Some(&record)), build::stream_settings(&self.config(), declared));
         let (id, attached) = (record.id, Arc::clone(&shared));
@@ -173,7 +194,7 @@ impl StreamManager {
     /// # Errors
     /// Fails if the writer has stopped.
     pub fn freeze_replicas(&self) -> Result<(), ServiceError> {
-        *self.replica_gate.lock() = true;
+        self.replica_gate.lock().is_closed = true;
         let ids: Vec<_> = self.table().entries().iter().filter_map(|stream| stream.journal_id).collect();
         self.on_writer(move |writer| ids.into_iter().for_each(|id| writer.detach(id)))
     }

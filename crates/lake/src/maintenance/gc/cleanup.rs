@@ -275,7 +275,13 @@ pub(crate) async fn apply_retention(context: &Arc<SharedMaintenanceResources>, s
     let _rewrite_guard = stream.rewrite_lock.lock().await;
     let _table = stream.table.lock().await;
     let storage = DataRootStorageHandles { retention_floor: Some(&stream.retention_floor), ..context.storage() };
+    let previous_floor = stream.retention_floor.get();
     report_retention(stream, RETENTION_TASK, expire_rows(storage, &stream.name, now_us()).await);
+    if let Some(replication) = &context.replication
+        && stream.retention_floor.get() != previous_floor
+    {
+        replication.on_rows_expired(stream.id);
+    }
 }
 
 /// Deletes expired files whose grace period has ended. Errors are logged and retried on the
