@@ -20,14 +20,20 @@ use tokio::sync::oneshot;
 
 use super::error::NodeError;
 use super::leader::{BegunCheckpoint, LeaderRequest, RequestSender};
-use super::state::{POLL_INTERVAL, ReplicationState, TrimmedRows};
+use super::state::{Progress, ReplicationState, TrimmedRows};
 use crate::broker::error::BrokerError;
 
 /// File in the data root that holds a checkpoint during its upload or import.
 pub(super) const CHECKPOINT_FILE: &str = ".checkpoint";
 
-/// Maximum interval at which the thread looks for work, and the pause after an error.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum pause after a checkpoint, a trim or an error.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Interval at which a checkpoint that waits for a table looks for rows that were erased or deleted instead of published.
+const REMOVED_ROWS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum time for which a checkpoint waits for the log to catch up.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Checkpointer {
     pub root: PathBuf,
@@ -50,7 +56,7 @@ impl Checkpointer {
     /// Runs until the leadership ends.
     pub(super) fn run(self) {
         let (mut trim, mut last_error) = (None, None);
-        while !self.state.lock().has_ended {
+        while self.wait_for_work(trim.as_ref()) {
             let result = self.trim_if_due(&mut trim).and(self.checkpoint_if_due(&mut trim));
             let _ = std::fs::remove_file(self.root.join(CHECKPOINT_FILE));
             let error = result.err().map(|error| error.coded().to_string());
@@ -62,8 +68,17 @@ impl Checkpointer {
                 tracing::warn!(error, "cannot checkpoint or trim the replication log; will retry");
             }
             last_error = error;
-            std::thread::park_timeout(CHECK_INTERVAL.min(self.state.config.checkpoint_every / 4));
+            self.state.wait_until(&self.runtime, Some(PAUSE.min(self.state.config.checkpoint_every / 4)), |_| false);
         }
+    }
+
+    /// Waits for a gap, for the time of `trim` or, without one, for a due checkpoint. Returns `false` if the leadership
+    /// ends first.
+    fn wait_for_work(&self, trim: Option<&PendingTrim>) -> bool {
+        let limit = trim.map(|trim| trim.due.saturating_duration_since(Instant::now()));
+        self.state.wait_until(&self.runtime, limit, |progress| {
+            progress.has_gap() || (progress.is_checkpoint_due && trim.is_none() && self.streams.get().is_some())
+        })
     }
 
     /// Runs `work` until it completes or the leadership ends. The runtime outlives this thread.
@@ -136,14 +151,16 @@ impl Checkpointer {
 
     /// Exports the journal once it has committed the transaction `sequence`, which reaches the log first.
     fn export(&self, file: &Path, sequence: u64, with_rows: bool) -> Result<CheckpointSummary, BrokerError> {
-        while !self.state.lock().has_ended {
-            let summary = export_checkpoint(&self.root.join(JOURNAL_FILE), file, with_rows)?;
-            if summary.state.sequence >= sequence {
-                return Ok(summary);
-            }
-            std::thread::sleep(POLL_INTERVAL);
+        let is_committed = |progress: &Progress| progress.uncommitted_sequence.is_none_or(|next| next > sequence);
+        if !self.state.wait_until(&self.runtime, None, is_committed) {
+            return Err(ended_error().into());
         }
-        Err(ended_error().into())
+        let summary = export_checkpoint(&self.root.join(JOURNAL_FILE), file, with_rows)?;
+        if summary.state.sequence < sequence {
+            let found = summary.state.sequence;
+            return Err(NodeError::Failed(format!("the journal ends at transaction {found}, before {sequence}")).into());
+        }
+        Ok(summary)
     }
 
     /// Waits until the tables have the rows that the checkpoint omits. Returns `false` if a gap makes it useless.
@@ -153,21 +170,23 @@ impl Checkpointer {
         let logged: HashMap<_, _> = logged.into_iter().map(|end| (end.stream, end.end_offset)).collect();
         for stream in summary.streams.iter().filter(|it| logged.get(&it.record.id) < Some(&it.record.end_offset)) {
             loop {
-                let is_obsolete = {
+                let (is_obsolete, table_commits) = {
                     let progress = self.state.lock();
-                    progress.has_gap() || progress.has_ended
+                    (progress.has_gap() || progress.has_ended, progress.table_commits)
                 };
                 let Some(streams) = self.streams().filter(|_| !is_obsolete) else { return Ok(false) };
                 if streams.lake().is_published(&stream.record)? {
                     break;
                 }
                 drop(streams);
-                std::thread::sleep(POLL_INTERVAL * 5);
+                self.state.wait_until(&self.runtime, Some(REMOVED_ROWS_INTERVAL), |progress| {
+                    progress.has_gap() || progress.table_commits != table_commits
+                });
             }
         }
         // Rows also leave the journal when their stream is deleted, which the log must then show.
         let replicated =
-            async { Ok::<_, NodeError>(tokio::time::timeout(CHECK_INTERVAL * 10, self.state.wait()).await) };
+            async { Ok::<_, NodeError>(tokio::time::timeout(REPLICATION_TIMEOUT, self.state.wait()).await) };
         Ok(self.block_on(replicated)? == Ok(true))
     }
 }

@@ -8,13 +8,16 @@ use super::leader::{LeaderRequest, RequestSender};
 use super::state::{POLL_INTERVAL, ReplicationState};
 
 /// Makes each commit wait until its transaction is in the log.
-pub(super) struct SyncCommitLog(pub RequestSender);
+pub(super) struct SyncCommitLog {
+    pub state: Arc<ReplicationState>,
+    pub requests: RequestSender,
+}
 
 impl SyncCommitLog {
     fn request(&self, body: Option<Vec<u8>>, give_up: &dyn Fn() -> bool) -> Result<LogPosition, CommitLogError> {
         let (reply, result) = mpsc::sync_channel(1);
         // The channel has room for a request of each sender, so this fails only if the leader task has ended.
-        self.0.try_send(LeaderRequest::Append { body, reply }).map_err(|_| CommitLogError::Fenced)?;
+        self.requests.try_send(LeaderRequest::Append { body, reply }).map_err(|_| CommitLogError::Fenced)?;
         loop {
             match result.recv_timeout(POLL_INTERVAL) {
                 Ok(position) => return Ok(LogPosition { slot: position.slot, digest: position.digest }),
@@ -29,11 +32,17 @@ impl SyncCommitLog {
 impl CommitLog for SyncCommitLog {
     fn append(
         &mut self,
-        _: u64,
+        sequence: u64,
         body: Vec<u8>,
         give_up: &dyn Fn() -> bool,
     ) -> Result<Option<LogPosition>, CommitLogError> {
+        self.state.lock().uncommitted_sequence = Some(sequence);
         self.request(Some(body), give_up).map(Some)
+    }
+
+    fn committed(&mut self) {
+        self.state.lock().uncommitted_sequence = None;
+        self.state.news.notify();
     }
 
     fn barrier(&mut self, give_up: &dyn Fn() -> bool) -> Result<(), CommitLogError> {

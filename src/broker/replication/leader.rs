@@ -80,7 +80,11 @@ impl LeaderTask {
                 *pending = None;
             }
             state.process.metrics.replication.position.store(self.leader.position().slot, Relaxed);
-            state.lock().is_checkpoint_due = self.is_checkpoint_due();
+            let is_checkpoint_due = self.is_checkpoint_due();
+            let was_checkpoint_due = std::mem::replace(&mut state.lock().is_checkpoint_due, is_checkpoint_due);
+            if is_checkpoint_due && !was_checkpoint_due {
+                state.news.notify();
+            }
             let due_in =
                 if pending.is_some() { POLL_INTERVAL } else { SEND_INTERVAL }.min(self.leader.heartbeat_due_in());
             let request = tokio::select! {

@@ -137,7 +137,7 @@ impl ReplicationNode {
         })?;
         Ok(match state.is_async() {
             true => Box::new(AsyncCommitLog { state, held: None }),
-            false => Box::new(SyncCommitLog(requests)),
+            false => Box::new(SyncCommitLog { state, requests }),
         })
     }
 

@@ -66,6 +66,10 @@ pub(super) struct Progress {
     pub accepted_sequence: u64,
     /// Sequence number of the last transaction in the log.
     pub logged_sequence: u64,
+    /// Sequence number of the transaction that is being appended before its local commit.
+    pub uncommitted_sequence: Option<u64>,
+    /// Number of times that rows were published.
+    pub table_commits: u64,
     pub gaps: GapCounts,
     /// Commit times of the oldest transaction in the queue, in the append under way, and in an unrepaired gap.
     pub queued_since: Option<Instant>,
@@ -258,6 +262,7 @@ impl ReplicationState {
         let (mut progress, limit) = (self.lock(), self.config.max_queue_bytes);
         if !progress.queue.is_empty() && progress.queued_bytes + body.len() as u64 > limit {
             progress.open_gap();
+            self.news.notify();
         }
         progress.queued_since.get_or_insert_with(Instant::now);
         progress.queued_bytes += body.len() as u64;
@@ -333,6 +338,11 @@ impl ReplicationBarrier for ReplicationState {
             }
         }
         .boxed()
+    }
+
+    fn on_rows_published(&self) {
+        self.lock().table_commits += 1;
+        self.news.notify();
     }
 
     fn on_rows_expired(&self, stream: u32) {

@@ -21,6 +21,9 @@ pub trait ReplicationBarrier: Debug + Send + Sync {
     /// if replication has ended.
     fn wait(&self) -> BoxFuture<'_, bool>;
 
+    /// Reports that a table has more rows. Must not block.
+    fn on_rows_published(&self);
+
     /// Reports that the retention floor of the stream with this journal id has moved. Must not block.
     fn on_rows_expired(&self, stream: u32);
 }
