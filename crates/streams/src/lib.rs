@@ -80,8 +80,8 @@ pub use operations::offline::execute_offline;
 pub use operations::publishers::{ListedPublisher, PublisherList};
 pub use operations::report::{
     AlteredStream, AppendedRows, CreatedStream, DeclarationSource, DeletedStreamReport, FlushedStream, LiveLogChange,
-    LogDetails, LogFiles, MigratedStream, RestoredBackup, RestoredStream, RetainedStream, RetentionPreview,
-    RetiredStream, StreamDetails, StreamList, StreamState, StreamSummary,
+    MigratedStream, RestoredBackup, RestoredStream, RetainedStream, RetentionPreview, RetiredStream, StreamDetails,
+    StreamList, StreamState, StreamSummary,
 };
 pub use operations::request::{
     AdminRequest, AlterArgs, CreateStreamArgs, GrantScope, MigrateArgs, RestoreBackupArgs, RestoreStreamArgs,

@@ -5,12 +5,12 @@ use std::path::Path;
 
 use streamcast_config::{BrokerConfig, StreamConfig};
 use streamcast_journal::JournalAccess;
-use streamcast_lake::{LogStatusReport, MetadataStore};
+use streamcast_lake::MetadataStore;
 use streamcast_proto::{ColumnRoles, DiagnosticDisplayExt as _, JournalStreamMetadata, json};
 
 use super::context::{StreamOperations, declarations};
 use super::error::not_found;
-use super::report::{DeclarationSource, LogDetails, LogFiles, StreamDetails, StreamState, StreamSummary};
+use super::report::{DeclarationSource, StreamDetails, StreamState, StreamSummary};
 use crate::manager::stream_manager::StreamManager;
 use crate::{DesiredStreamState, ServiceError, StreamRegistryRecord};
 
@@ -128,21 +128,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         (details.unsealed_rows, details.unpublished_rows) = (report.unsealed_rows, report.unpublished_rows);
         details.roles = report.roles;
         details.pending_floor = report.pending_floor;
-        details.logs = report.logs.into_iter().map(log_details).collect();
+        details.logs = report.logs;
         Ok(details)
     }
-}
-
-fn log_details(
-    LogStatusReport { name, table, start_offset, end_offset, columns, sort_by, files }: LogStatusReport,
-) -> LogDetails {
-    let files = files.map(|totals| LogFiles {
-        files: totals.files,
-        rows: totals.rows,
-        bytes: totals.bytes,
-        local_files: totals.local_files,
-        sealed_end: totals.sealed_end,
-        published_end: totals.published_end,
-    });
-    LogDetails { name, table, start_offset, end_offset, columns, sort_by, files }
 }

@@ -104,33 +104,7 @@ pub struct StreamDetails {
     /// The limit on the size of a row's frame. `None` if the stream is not being served.
     pub max_row_bytes: Option<u32>,
     /// The stream's logs, oldest first.
-    pub logs: Vec<LogDetails>,
-}
-
-/// One log in [`StreamDetails`].
-#[derive(Debug, Serialize, Deserialize)]
-pub struct LogDetails {
-    pub name: String,
-    /// URI of the log's Iceberg table.
-    pub table: String,
-    pub start_offset: i64,
-    /// `None` while the log accepts rows.
-    pub end_offset: Option<i64>,
-    pub columns: Vec<String>,
-    pub sort_by: Vec<String>,
-    /// `None` if the data root's catalog does not have the log.
-    pub files: Option<LogFiles>,
-}
-
-/// Totals over a log's Parquet files.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct LogFiles {
-    pub files: usize,
-    pub rows: u64,
-    pub bytes: u64,
-    pub local_files: usize,
-    pub sealed_end: i64,
-    pub published_end: i64,
+    pub logs: Vec<streamcast_lake::LogStatusReport>,
 }
 
 /// Result of `create`.

@@ -1,5 +1,6 @@
 //! Stream status reports and one-shot maintenance for offline commands.
 
+use serde::{Deserialize, Serialize};
 use streamcast_journal::{Command, JournalAccess};
 use streamcast_proto::{ColumnRoles, JournalStreamMetadata, RetentionPolicy, RetentionUpdate};
 
@@ -34,7 +35,7 @@ pub struct StreamStatusReport {
 }
 
 /// Offsets, columns and files of one log in a [`StreamStatusReport`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogStatusReport {
     /// Name of the log.
     pub name: String,
@@ -53,16 +54,16 @@ pub struct LogStatusReport {
 }
 
 /// Totals over a log's Parquet files.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogFileTotals {
     /// Number of Parquet files.
     pub files: usize,
-    /// Number of files in the local tier.
-    pub local_files: usize,
     /// Total number of rows.
     pub rows: u64,
     /// Total file size in bytes.
     pub bytes: u64,
+    /// Number of files in the local tier.
+    pub local_files: usize,
     /// All rows below this offset are sealed.
     pub sealed_end: i64,
     /// All rows below this offset are published.
