@@ -46,7 +46,6 @@ pub use entries::service::{DurableStream, OperationPool, StreamService, Versione
 pub use entries::time::rfc3339_millis;
 pub use entries::token::CursorCodec;
 pub use entries::waiters::{CommitEvent, CommitWaiters, HTTP_SHARD_ID};
-pub use entries::write::erase::erasure_view;
 pub use entries::write::insert::{CommittedBatch, InsertBodyFormat};
 pub use entries::write::retention::RetentionStatus;
 pub use error::ServiceError;
@@ -102,3 +101,4 @@ pub use registry::store::{
     StoredIdempotentResponse, check_registry, read_declaration, read_declarations, sync_declaration,
 };
 pub use registry::validate::{StreamChangeRequest, revision_etag};
+pub use registry::view::{BrokerCapabilities, DeclaredStreamPage, DeclaredStreamView, OperationView};

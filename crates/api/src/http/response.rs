@@ -5,6 +5,8 @@ use std::convert::Infallible;
 use axum::body::{Body, Bytes};
 use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, Response, StatusCode};
+use serde::Serialize;
+use utoipa::ToSchema;
 
 /// Failure to start or stop the HTTP server.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
@@ -25,6 +27,25 @@ pub enum HttpServerError {
     Panicked,
 }
 
+/// Error response of the control API.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct ErrorEnvelope<'a> {
+    #[schema(inline)]
+    error: ErrorBody<'a>,
+}
+
+/// Code, message and retry hint of a control API error.
+#[derive(Serialize, ToSchema)]
+struct ErrorBody<'a> {
+    code: &'a str,
+    /// Human-readable error message.
+    message: &'a str,
+    /// True if the error is transient, so that retrying the same request may succeed.
+    retryable: bool,
+    #[schema(required = true)]
+    operation_id: Option<&'a str>,
+}
+
 /// Builds a JSON error response whose message is `code` with spaces in place of underscores.
 pub(crate) fn error_envelope(status: StatusCode, code: &str) -> Response<Body> {
     error_envelope_with_message(status, code, &code.replace('_', " "))
@@ -33,13 +54,8 @@ pub(crate) fn error_envelope(status: StatusCode, code: &str) -> Response<Body> {
 /// Builds a JSON error response with a custom message. Statuses 429 and 503 are marked retryable.
 pub(crate) fn error_envelope_with_message(status: StatusCode, code: &str, message: &str) -> Response<Body> {
     let retryable = matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
-    let error = serde_json::json!({"error": {
-        "code": code,
-        "message": message,
-        "retryable": retryable,
-        "operation_id": null,
-    }});
-    let mut response = json(status, error.to_string());
+    let error = ErrorBody { code, message, retryable, operation_id: None };
+    let mut response = serialized(status, &ErrorEnvelope { error });
     if retryable {
         response.headers_mut().insert("retry-after", HeaderValue::from_static("1"));
     }
@@ -85,6 +101,14 @@ pub(crate) fn method_not_allowed(allow: &'static str) -> Response<Body> {
 /// Builds an `application/json` response.
 pub(crate) fn json(status: StatusCode, body: impl Into<Body>) -> Response<Body> {
     with_content_type(status, "application/json", body)
+}
+
+/// Builds an `application/json` response by serializing `body`.
+pub(crate) fn serialized(status: StatusCode, body: &impl Serialize) -> Response<Body> {
+    match serde_json::to_string(body) {
+        Ok(text) => json(status, text),
+        Err(error) => internal_error(&error),
+    }
 }
 
 /// Builds a 200 JSON response from chunks without concatenating them.

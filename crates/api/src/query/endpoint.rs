@@ -123,8 +123,14 @@ impl QueryEndpoint {
     }
 }
 
+/// A failed query.
+#[derive(serde::Serialize, utoipa::ToSchema)]
+pub(super) struct QueryError<'a> {
+    error: &'a SqlError,
+}
+
 fn envelope(error: &SqlError) -> String {
-    serde_json::json!({"error": error}).to_string()
+    serde_json::json!(QueryError { error }).to_string()
 }
 
 /// The caller of a query, and the streams that it was allowed to read.

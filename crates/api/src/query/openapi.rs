@@ -7,12 +7,12 @@ use serde_json::Value;
 use utoipa::openapi::{RefOr, Response};
 use utoipa::{IntoResponses, OpenApi, ToSchema};
 
-use super::service::{SqlError, SqlRequest};
+use super::service::SqlRequest;
 use crate::http::openapi::{AUTHENTICATION_ERRORS, error_responses};
 
 /// OpenAPI description of the SQL route.
 #[derive(OpenApi)]
-#[openapi(paths(query), components(schemas(QueryErrorResponseDoc)))]
+#[openapi(paths(query), components(schemas(super::endpoint::QueryError)))]
 pub(crate) struct QueryRoutesOpenApiDoc;
 
 /// The result of a query in the `json` format. Timestamps are RFC 3339 strings, and decimals are strings.
@@ -35,13 +35,6 @@ struct QueryColumnDoc {
 #[derive(ToSchema)]
 #[schema(as = QueryResultFile, value_type = String, format = Binary)]
 struct QueryResultFileDoc(Vec<u8>);
-
-/// A failed query.
-#[derive(ToSchema)]
-#[schema(as = QueryError)]
-struct QueryErrorResponseDoc {
-    error: SqlError,
-}
 
 struct QueryErrors;
 

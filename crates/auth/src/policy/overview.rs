@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use utoipa::ToSchema;
 
 use super::grants::GrantSet;
 use crate::action::AuthAction;
@@ -24,7 +25,8 @@ pub struct AuthPolicySummary {
 }
 
 /// Summary of a principal defined in the policy file.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[schema(as = PrincipalShape)]
 pub struct PrincipalSummary {
     /// Name of the principal.
     pub name: String,
@@ -33,20 +35,24 @@ pub struct PrincipalSummary {
     /// Number of API keys with the principal's name.
     pub keys: usize,
     /// Grants of the principal.
+    #[schema(value_type = BTreeMap<String, Vec<String>>)]
     pub grants: GrantPatternsByAction,
 }
 
 /// Summary of a trusted JWT issuer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[schema(as = IssuerShape)]
 pub struct JwtIssuerSummary {
     /// Required value of the token's `iss` claim.
     pub issuer: String,
     /// Grants for every token of the issuer, excluding role grants.
+    #[schema(value_type = BTreeMap<String, Vec<String>>)]
     pub grants: GrantPatternsByAction,
 }
 
 /// Summary of an API key, without its hash.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+#[schema(as = KeyShape)]
 pub struct ApiKeySummary {
     /// Public identifier of the key.
     pub id: String,
@@ -61,6 +67,7 @@ pub struct ApiKeySummary {
     /// Whether the key has its own grants rather than inheriting the principal's.
     pub own_grants: bool,
     /// Effective grants of the key.
+    #[schema(value_type = BTreeMap<String, Vec<String>>)]
     pub grants: GrantPatternsByAction,
 }
 

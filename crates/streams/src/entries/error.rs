@@ -163,16 +163,6 @@ impl RequestError {
     pub fn not_served() -> Self {
         Self::unavailable("the stream is not being served; retry later")
     }
-
-    /// Serializes the error as the JSON response body.
-    #[must_use]
-    pub fn body(&self) -> String {
-        let mut error = json!({"code": self.code, "message": self.message});
-        if let (Some(details), Value::Object(error)) = (&self.details, &mut error) {
-            error.insert("details".to_owned(), details.clone());
-        }
-        json!({ "error": error }).to_string()
-    }
 }
 
 #[cfg(test)]
@@ -180,13 +170,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn envelope_omits_absent_details() {
-        assert_eq!(
-            RequestError::invalid_cursor().body(),
-            r#"{"error":{"code":"invalid_cursor","message":"not a cursor of this stream"}}"#
-        );
+    fn validation_failures_are_listed_in_the_details() {
         let failed = RequestError::validation_failed(&[(3, "no".to_owned())], false);
         assert_eq!(failed.kind, ErrorKind::Unprocessable);
-        assert!(failed.body().contains(r#""details":{"failures":[{"index":3,"reason":"no"}],"truncated":false}"#));
+        assert_eq!(failed.details, Some(json!({"failures": [{"index": 3, "reason": "no"}], "truncated": false})));
     }
 }

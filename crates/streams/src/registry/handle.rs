@@ -13,18 +13,18 @@ use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_proto::json::JsonValue;
 
 use super::api_error::ControlApiError;
-use super::definition::{object, text};
+use super::definition::text;
 use super::error::StreamRegistryError;
 use super::profile::StorageProfile;
 use super::record::{
-    self, ObservedStreamState, StreamChangeKind, StreamChangeOperation, StreamChangeStatus, StreamRegistryRecord,
-    number,
+    ObservedStreamState, StreamChangeKind, StreamChangeOperation, StreamChangeStatus, StreamRegistryRecord,
 };
 use super::runtime::StreamLifecycleController;
 use super::settings::StreamRegistrySettings;
 use super::state::InMemoryStreamRegistry;
 use super::store::{IdempotencyKeyAndDigest, StoredIdempotentResponse, StreamRegistryStore};
 use super::validate::{StreamChangeRequest, StreamChangeValidationInputs, ValidatedStreamChange, validate_mutation};
+use super::view::{BrokerCapabilities, DeclaredStreamPage, DeclaredStreamView, OperationView};
 
 /// Delay before an accepted operation starts, so that an immediate GET sees it pending, as with the Python server.
 const OPERATION_START_DELAY: Duration = Duration::from_millis(20);
@@ -225,37 +225,18 @@ impl StreamRegistry {
 
     /// Returns the body of `GET /control/v1`.
     #[must_use]
-    pub fn capabilities(&self) -> JsonValue {
-        let settings = &self.0.settings;
-        let profiles = settings.rules.profiles.iter().map(|(name, profile)| (name.clone(), profile.to_json()));
-        let guarded = settings.history_guards.keys().map(|name| text(name));
-        object([
-            ("version", JsonValue::Int(1)),
-            ("broker_id", text(&settings.broker_id)),
-            ("boot_id", text(&self.0.boot_id)),
-            ("transport_max_bytes", JsonValue::Int(i64::from(settings.rules.transport_max_bytes))),
-            ("control_max_bytes", number(settings.control_max_bytes as u64)),
-            ("max_pending", number(settings.max_pending as u64)),
-            ("storage_profiles", JsonValue::Object(profiles.collect())),
-            ("history_prefix_protected", JsonValue::Array(guarded.collect())),
-            (
-                "wire_versions",
-                object([
-                    ("write", JsonValue::Int(4)),
-                    ("read", JsonValue::Array(vec![JsonValue::Int(4), JsonValue::Int(5)])),
-                ]),
-            ),
-        ])
+    pub fn capabilities(&self) -> BrokerCapabilities {
+        BrokerCapabilities::new(&self.0.settings, &self.0.boot_id)
     }
 
-    /// Returns the body of `GET /control/v1/streams/{name}` and the stream's revision.
+    /// Returns the body of `GET /control/v1/streams/{name}`.
     ///
     /// # Errors
     /// [`ControlApiError::UnknownStream`] or [`ControlApiError::ProfileRevisionChanged`].
-    pub fn view(&self, name: &str) -> Result<(JsonValue, u64), ControlApiError> {
+    pub fn view(&self, name: &str) -> Result<DeclaredStreamView, ControlApiError> {
         let state = self.0.state();
         let record = state.records.get(name).ok_or(ControlApiError::UnknownStream)?;
-        Ok((self.0.view(&state, record)?, record.revision))
+        self.0.view(&state, record)
     }
 
     /// Returns the body of `GET /control/v1/streams`: up to `limit` streams after `cursor` for which `visible` is true.
@@ -267,7 +248,7 @@ impl StreamRegistry {
         limit: usize,
         cursor: Option<&super::cursor::StreamListCursor>,
         visible: impl Fn(&str) -> bool,
-    ) -> Result<JsonValue, ControlApiError> {
+    ) -> Result<DeclaredStreamPage, ControlApiError> {
         use std::ops::Bound::{Excluded, Unbounded};
         let state = self.0.state();
         if cursor.is_some_and(|cursor| cursor.collection != state.collection) {
@@ -283,33 +264,24 @@ impl StreamRegistry {
             schema_bytes += record.definition.schema.to_text().len();
             page.push(record);
         }
-        let next = match (listed.next(), page.last()) {
-            (Some(_), Some(last)) => text(
-                &super::cursor::StreamListCursor { collection: state.collection, after: last.name.clone() }.to_text(),
-            ),
-            _ => JsonValue::Null,
-        };
-        let streams: Result<Vec<JsonValue>, ControlApiError> =
-            page.into_iter().map(|record| self.0.view(&state, record)).collect();
-        Ok(object([
-            ("revision", number(state.collection)),
-            ("streams", JsonValue::Array(streams?)),
-            ("next_cursor", next),
-        ]))
+        let next_cursor = listed.next().and(page.last()).map(|last| {
+            super::cursor::StreamListCursor { collection: state.collection, after: last.name.clone() }.to_text()
+        });
+        let streams = page.into_iter().map(|record| self.0.view(&state, record)).collect::<Result<_, _>>()?;
+        Ok(DeclaredStreamPage { revision: state.collection, streams, next_cursor })
     }
 
-    /// Returns the name of an operation's stream and the body of `GET /control/v1/operations/{id}`. May block on the
-    /// disk.
+    /// Returns the body of `GET /control/v1/operations/{id}`. May block on the disk.
     ///
     /// # Errors
     /// [`ControlApiError::UnknownOperation`], or a 5xx error if the database fails.
-    pub fn operation(&self, id: &str) -> Result<(String, JsonValue), ControlApiError> {
+    pub fn operation(&self, id: &str) -> Result<OperationView, ControlApiError> {
         if let Some(operation) = self.0.state().pending.get(id) {
-            return Ok((operation.name.clone(), operation.to_json()));
+            return Ok(OperationView::new(operation.clone()));
         }
         let Some(store) = self.0.store() else { return Err(ControlApiError::UnknownOperation) };
         match store.operation(id) {
-            Ok(Some(operation)) => Ok((operation.name.clone(), operation.to_json())),
+            Ok(Some(operation)) => Ok(OperationView::new(operation)),
             Ok(None) => Err(ControlApiError::UnknownOperation),
             Err(error) => Err(storage_error(&error)),
         }
@@ -485,10 +457,10 @@ impl StreamRegistryInner {
         &self,
         state: &InMemoryStreamRegistry,
         record: &StreamRegistryRecord,
-    ) -> Result<JsonValue, ControlApiError> {
+    ) -> Result<DeclaredStreamView, ControlApiError> {
         let profile = self.profile(record)?;
         let observed = state.observed.get(&record.name).ok_or(ControlApiError::InternalError)?;
-        Ok(record::view(record, profile, observed, &self.boot_id))
+        Ok(DeclaredStreamView::new(record, profile, observed, &self.boot_id))
     }
 }
 

@@ -18,4 +18,5 @@ pub(crate) mod store;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod validate;
+pub(crate) mod view;
 pub(crate) mod worker;

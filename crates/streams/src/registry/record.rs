@@ -5,8 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use streamcast_proto::json::JsonValue;
 
 use super::api_error::ControlApiError;
-use super::definition::{StreamDeclarationConstraints, StreamDefinition, json_member, object, text};
-use super::profile::StorageProfile;
+use super::definition::{StreamDeclarationConstraints, StreamDefinition, json_member};
 
 /// The state that a client has requested for a declared stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -149,25 +148,6 @@ pub(crate) struct StreamChangeOperation {
     pub status: StreamChangeStatus,
 }
 
-impl StreamChangeOperation {
-    /// Serializes the operation as the API returns it.
-    #[must_use]
-    pub(crate) fn to_json(&self) -> JsonValue {
-        object([
-            ("id", text(&self.id)),
-            ("name", text(&self.name)),
-            ("kind", text(self.kind.as_str())),
-            ("revision", number(self.revision)),
-            ("target", self.target.clone()),
-            ("status", text(self.status.as_str())),
-            (
-                "error",
-                if self.status == StreamChangeStatus::Failed { text("transition_failed") } else { JsonValue::Null },
-            ),
-        ])
-    }
-}
-
 /// The actual state of a declared stream (`docs/reference/http-api.md`, "Stream states").
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ObservedStreamState {
@@ -242,52 +222,6 @@ pub(crate) struct StreamStatusSnapshot {
     pub write_admission: bool,
     /// Whether background maintenance was running at the time of this snapshot.
     pub children_ready: bool,
-}
-
-impl StreamStatusSnapshot {
-    fn to_json(&self, boot_id: &str) -> JsonValue {
-        let (state, error) = self.state.state_and_error();
-        let mut json = object([
-            ("state", text(state)),
-            ("boot_id", text(boot_id)),
-            ("generation", self.generation.map_or(JsonValue::Null, number)),
-            ("revision", number(self.revision)),
-            ("at", JsonValue::Float(self.at_s)),
-            ("read_admission", JsonValue::Bool(self.read_admission)),
-            ("write_admission", JsonValue::Bool(self.write_admission)),
-            ("children_ready", JsonValue::Bool(self.children_ready)),
-        ]);
-        if let (JsonValue::Object(members), Some(error)) = (&mut json, error) {
-            members.push(("error".to_owned(), text(error)));
-        }
-        json
-    }
-}
-
-/// Serializes a declared stream as the API returns it.
-#[must_use]
-pub(super) fn view(
-    record: &StreamRegistryRecord,
-    profile: &StorageProfile,
-    observed: &StreamStatusSnapshot,
-    boot_id: &str,
-) -> JsonValue {
-    object([
-        ("name", text(&record.name)),
-        ("definition", record.definition.to_json()),
-        ("desired", text(record.desired.as_str())),
-        ("revision", number(record.revision)),
-        ("stream_id", record.stream_id.as_deref().map_or(JsonValue::Null, text)),
-        ("pending", record.pending.as_deref().map_or(JsonValue::Null, text)),
-        ("profile_revision", text(&record.profile_revision)),
-        ("profile", profile.to_json()),
-        ("observed", observed.to_json(boot_id)),
-    ])
-}
-
-/// Converts a counter to a JSON integer, saturating at `i64::MAX`.
-pub(super) fn number(value: u64) -> JsonValue {
-    JsonValue::Int(i64::try_from(value).unwrap_or(i64::MAX))
 }
 
 /// Current wall-clock time in seconds since the Unix epoch.

@@ -1,7 +1,6 @@
 //! Read-only views of access rights: `/v1/access` for the caller, and `/control/v1/principals` and `/control/v1/keys`
 //! for administrators. No response contains a secret.
 
-use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use axum::Router;
@@ -17,7 +16,7 @@ use utoipa::{OpenApi, ToSchema};
 
 use super::caller::AuthenticatedHttpCaller;
 use crate::http::control::{CallerInfoErrors, ListAccessErrors};
-use crate::http::response::{error_envelope, internal_error, json, method_not_allowed};
+use crate::http::response::{error_envelope, method_not_allowed, serialized};
 
 /// Path at which callers can look up their own identity and grants.
 pub(crate) const ACCESS_PATH: &str = "/v1/access";
@@ -57,9 +56,7 @@ struct PrincipalListResponse {
     #[schema(value_type = Option<BTreeMap<String, Vec<String>>>)]
     anonymous: Option<GrantPatternsByAction>,
     /// Issuers whose tokens are accepted.
-    #[schema(value_type = Vec<TokenIssuerResponseDoc>)]
     issuers: Vec<JwtIssuerSummary>,
-    #[schema(value_type = Vec<PrincipalResponseDoc>)]
     principals: Vec<PrincipalSummary>,
     /// Value of `after` for the next page; null on the last page.
     next: Option<String>,
@@ -69,44 +66,9 @@ struct PrincipalListResponse {
 #[derive(Serialize, ToSchema)]
 #[schema(as = Keys)]
 struct KeyListResponse {
-    #[schema(value_type = Vec<ApiKeyResponseDoc>)]
     keys: Vec<ApiKeySummary>,
     /// Value of `after` for the next page; null on the last page.
     next: Option<String>,
-}
-
-/// A token issuer and its grants.
-#[derive(ToSchema)]
-#[expect(dead_code, reason = "used only for its OpenAPI schema")]
-#[schema(as = IssuerShape)]
-struct TokenIssuerResponseDoc {
-    issuer: String,
-    grants: BTreeMap<String, Vec<String>>,
-}
-
-/// A principal with its grants and the number of its passwords and keys.
-#[derive(ToSchema)]
-#[expect(dead_code, reason = "used only for its OpenAPI schema")]
-#[schema(as = PrincipalShape)]
-struct PrincipalResponseDoc {
-    name: String,
-    passwords: u64,
-    keys: u64,
-    grants: BTreeMap<String, Vec<String>>,
-}
-
-/// Metadata of an API key, without the secret.
-#[derive(ToSchema)]
-#[expect(dead_code, reason = "used only for its OpenAPI schema")]
-#[schema(as = KeyShape)]
-struct ApiKeyResponseDoc {
-    id: String,
-    name: String,
-    created: u64,
-    expires: Option<u64>,
-    expired: bool,
-    own_grants: bool,
-    grants: BTreeMap<String, Vec<String>>,
 }
 
 /// Builds the router for the access routes.
@@ -221,10 +183,7 @@ fn authorize_listing(
 }
 
 fn json_response(document: &impl Serialize) -> Response<Body> {
-    match serde_json::to_string(document) {
-        Ok(text) => crate::http::routes::no_store(json(StatusCode::OK, text)),
-        Err(error) => internal_error(&error),
-    }
+    crate::http::routes::no_store(serialized(StatusCode::OK, document))
 }
 
 #[cfg(test)]

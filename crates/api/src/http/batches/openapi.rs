@@ -1,5 +1,5 @@
-//! OpenAPI schemas of the batch API. These types are never constructed, because responses are rendered directly as
-//! text.
+//! OpenAPI schemas of the batch API's bodies that have no serde type. Requests are parsed member by member, for their
+//! error codes, and entries are rendered directly as text.
 #![expect(dead_code, reason = "used only for their OpenAPI schemas")]
 
 use serde::Deserialize;
@@ -24,7 +24,7 @@ use super::routes;
         super::retention::show,
         super::retention::set
     ),
-    components(schemas(BatchError))
+    components(schemas(super::response::BatchError))
 )]
 pub(crate) struct BatchRoutesOpenApiDoc;
 
@@ -94,15 +94,6 @@ pub(crate) struct UpdateStreamRequestDoc {
     #[serde(rename = "uniqueWindowS")]
     #[schema(nullable = false)]
     unique_window_s: Option<f64>,
-}
-
-/// Response to an accepted request to delete a stream.
-#[derive(ToSchema)]
-#[schema(as = DeletedStream)]
-pub(crate) struct DeleteStreamResponseDoc {
-    id: String,
-    name: String,
-    state: String,
 }
 
 /// Request to insert a batch of entries.
@@ -205,39 +196,4 @@ pub(crate) struct EraseRowsRequestDoc {
     /// Entries to append in the same transaction.
     #[schema(nullable = false, min_items = 1)]
     replacements: Option<Vec<Map<String, Value>>>,
-}
-
-/// A committed erasure. `purgedAt` is set once the erased bytes are gone from storage.
-#[derive(ToSchema)]
-#[schema(rename_all = "camelCase")]
-#[schema(as = ErasureView)]
-pub(crate) struct EraseRowsResponseDoc {
-    batch_id: String,
-    committed_at: String,
-    erased: u32,
-    duplicate: bool,
-    cursor: String,
-    purged_at: Option<String>,
-}
-
-/// A stream's most recent erasures, newest first.
-#[derive(ToSchema)]
-#[schema(as = ErasureList)]
-pub(crate) struct ListErasuresResponseDoc {
-    erasures: Vec<EraseRowsResponseDoc>,
-}
-
-/// Error response of the batch API.
-#[derive(ToSchema)]
-pub(crate) struct BatchError {
-    error: BatchErrorBody,
-}
-
-/// Stable code, message and optional details of a batch API error.
-#[derive(ToSchema)]
-pub(crate) struct BatchErrorBody {
-    code: String,
-    message: String,
-    #[schema(nullable = false)]
-    details: Option<Map<String, Value>>,
 }

@@ -4,8 +4,11 @@ use axum::body::Body;
 use axum::http::header::{HeaderValue, RETRY_AFTER};
 use axum::http::{Response, StatusCode};
 use axum::response::IntoResponse;
+use serde::Serialize;
+use serde_json::Value;
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_streams::{ErrorKind, RETRY_AFTER_DETAIL, RequestError, StreamService};
+use utoipa::ToSchema;
 
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::content_encoding::with_accept_identity;
@@ -21,6 +24,28 @@ impl<E: Into<RequestError>> From<E> for ErrorResponse {
     fn from(error: E) -> Self {
         Self(error.into())
     }
+}
+
+/// Error response of the batch API.
+#[derive(Serialize, ToSchema)]
+pub(super) struct BatchError<'a> {
+    error: BatchErrorBody<'a>,
+}
+
+/// Stable code, message and optional details of a batch API error.
+#[derive(Serialize, ToSchema)]
+struct BatchErrorBody<'a> {
+    code: &'a str,
+    message: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false, value_type = Option<Map<String, Value>>)]
+    details: Option<&'a Value>,
+}
+
+/// Renders an error as JSON.
+pub(super) fn error_body(error: &RequestError) -> String {
+    let error = BatchErrorBody { code: error.code, message: &error.message, details: error.details.as_ref() };
+    serde_json::json!(BatchError { error }).to_string()
 }
 
 /// The HTTP status of an error of this kind.
@@ -44,7 +69,7 @@ pub(crate) fn status_of(kind: ErrorKind) -> StatusCode {
 impl IntoResponse for ErrorResponse {
     fn into_response(self) -> Response<Body> {
         let status = status_of(self.0.kind);
-        let response = json(status, self.0.body());
+        let response = json(status, error_body(&self.0));
         match status {
             StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
                 let seconds = self.0.details.as_ref().and_then(|details| details.get(RETRY_AFTER_DETAIL)?.as_u64());
@@ -99,6 +124,11 @@ mod tests {
     use streamcast_auth::{ANONYMOUS_PRINCIPAL, GrantSet};
 
     use super::*;
+
+    #[test]
+    fn envelope_omits_absent_details() {
+        assert_eq!(error_body(&RequestError::invalid("no")), r#"{"error":{"code":"invalid_request","message":"no"}}"#);
+    }
 
     #[test]
     fn anonymous_callers_get_401_and_known_callers_403() {

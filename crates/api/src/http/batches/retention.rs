@@ -6,7 +6,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::{Response, StatusCode};
 use axum::routing::get;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Number, Value, json};
 use streamcast_auth::AuthAction;
 use streamcast_proto::RetentionUpdate;
@@ -21,7 +21,7 @@ use super::request::BatchApiRequestParts;
 use super::response::HandlerResult;
 use super::streams::{find, find_managed, reject_unknown_members};
 use crate::http::auth::revalidation::CredentialRevalidator;
-use crate::http::response::{json, method_not_allowed};
+use crate::http::response::{method_not_allowed, serialized};
 
 /// Maximum size of a retention request body in bytes.
 const MAX_RETENTION_BODY_BYTES: usize = 4_096;
@@ -33,16 +33,12 @@ const MAX_AGE_S: u64 = 3_155_760_000;
 const MAX_BYTES: u64 = 1 << 50;
 
 /// A stream's retention limits, and how far its expired rows have been deleted.
-#[derive(ToSchema)]
-#[schema(rename_all = "camelCase")]
-#[expect(dead_code, reason = "used only for its OpenAPI schema")]
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct RetentionView {
     /// Maximum row age in seconds; null keeps rows forever.
-    #[schema(required = true)]
-    max_age_s: Option<f64>,
-    /// Size limit of the stream's published files; absent if there is none.
-    #[schema(nullable = false)]
-    max_bytes: Option<u64>,
+    #[schema(required = true, value_type = Option<f64>)]
+    max_age_s: Option<Value>,
     /// Offset of the stream's oldest row that retention has not removed.
     first_offset: i64,
     /// Retention has scheduled the stream's files with rows below this offset for deletion; null if no deletion is
@@ -52,6 +48,10 @@ pub(crate) struct RetentionView {
     /// Time at which the files below `pendingFloor` were scheduled for deletion (RFC 3339).
     #[schema(required = true)]
     pending_since: Option<String>,
+    /// Size limit of the stream's published files; absent if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    max_bytes: Option<u64>,
 }
 
 /// Request to change a stream's retention limits. An omitted limit keeps its value.
@@ -140,14 +140,12 @@ fn seconds(us: i64) -> Value {
 }
 
 fn retention_response(retention: &RetentionStatus) -> Response<Body> {
-    let mut text = json!({
-        "maxAgeS": retention.max_age_us.map(seconds),
-        "firstOffset": retention.first_offset,
-        "pendingFloor": retention.pending.map(|(floor, _)| floor),
-        "pendingSince": retention.pending.map(|(_, at_us)| rfc3339_millis(at_us)),
-    });
-    if let Some(max_bytes) = retention.max_bytes {
-        text["maxBytes"] = json!(max_bytes);
-    }
-    json(StatusCode::OK, text.to_string())
+    let view = RetentionView {
+        max_age_s: retention.max_age_us.map(seconds),
+        first_offset: retention.first_offset,
+        pending_floor: retention.pending.map(|(floor, _)| floor),
+        pending_since: retention.pending.map(|(_, at_us)| rfc3339_millis(at_us)),
+        max_bytes: retention.max_bytes,
+    };
+    serialized(StatusCode::OK, &view)
 }

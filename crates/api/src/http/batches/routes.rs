@@ -9,13 +9,14 @@ use axum::response::IntoResponse as _;
 use axum::routing::{get, post};
 use streamcast_streams::{ErrorKind, StreamService};
 
+use super::erasures::{ErasureList, ErasureView};
 use super::openapi::{
-    ArrowStream, CreateStreamRequestDoc, DeleteStreamResponseDoc, EraseRowsRequestDoc, EraseRowsResponseDoc,
-    InsertRequestDoc, InsertResponseDoc, ListErasuresResponseDoc, ListStreamsResponseDoc, ReadRowsResponseDoc,
-    StreamDetailsResponseDoc, UpdateStreamRequestDoc,
+    ArrowStream, CreateStreamRequestDoc, EraseRowsRequestDoc, InsertRequestDoc, InsertResponseDoc,
+    ListStreamsResponseDoc, ReadRowsResponseDoc, StreamDetailsResponseDoc, UpdateStreamRequestDoc,
 };
 use super::request::BatchApiRequestParts;
 use super::response::HandlerResult;
+use super::streams::DeletedStream;
 use super::{entries, erasures, error_responses, streams};
 use crate::http::response::method_not_allowed;
 
@@ -73,7 +74,7 @@ pub(crate) async fn change(request: BatchApiRequestParts, body: Body) -> Handler
 
 #[utoipa::path(delete, path = "/v1/streams/{stream}", operation_id = "delete_stream", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id")),
-    responses((status = 202, description = "The deletion is accepted; storage is removed in the background", body = DeleteStreamResponseDoc), error_responses::DeleteStreamErrors))]
+    responses((status = 202, description = "The deletion is accepted; storage is removed in the background", body = DeletedStream), error_responses::DeleteStreamErrors))]
 pub(crate) async fn delete(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     streams::delete(request, body).await
 }
@@ -81,14 +82,14 @@ pub(crate) async fn delete(request: BatchApiRequestParts, body: Body) -> Handler
 #[utoipa::path(get, path = "/v1/streams/{stream}/erasures", operation_id = "list_erasures", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id"),
         ("limit" = Option<u32>, Query, description = "Maximum number of results, 1 to 1,000", minimum = 1, maximum = 1_000)),
-    responses((status = 200, description = "The most recent erasures, newest first", body = ListErasuresResponseDoc), error_responses::ListErasuresErrors))]
+    responses((status = 200, description = "The most recent erasures, newest first", body = ErasureList), error_responses::ListErasuresErrors))]
 pub(crate) async fn erasures(request: BatchApiRequestParts) -> HandlerResult {
     erasures::list(request).await
 }
 
 #[utoipa::path(post, path = "/v1/streams/{stream}/erasures", operation_id = "erase", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id")), request_body = EraseRowsRequestDoc,
-    responses((status = 200, description = "The committed erasure", body = EraseRowsResponseDoc), error_responses::EraseErrors))]
+    responses((status = 200, description = "The committed erasure", body = ErasureView), error_responses::EraseErrors))]
 pub(crate) async fn erase(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     erasures::erase(request, body).await
 }

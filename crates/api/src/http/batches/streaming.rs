@@ -19,7 +19,7 @@ use streamcast_streams::{
 use super::chunked::with_reservation;
 use super::render::{self, LineFormat};
 use super::request::BatchApiRequestParts;
-use super::response::HandlerResult;
+use super::response::{HandlerResult, error_body};
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::connection::LongLivedResponseMarker;
 use crate::http::connection::activity::ConnectionTimeoutTracker;
@@ -155,7 +155,9 @@ pub(crate) async fn events(
                 let events = page.events(|page| render::lines(&current.read.stream().codec, page, format));
                 with_reservation(events, &page.reservation)
             }
-            Err(error) => return Some((Ok(Bytes::from(format!("event: error\ndata: {}\n\n", error.body()))), None)),
+            Err(error) => {
+                return Some((Ok(Bytes::from(format!("event: error\ndata: {}\n\n", error_body(&error)))), None));
+            }
         };
         Some((Ok(chunk), Some((reader, snapshot))))
     });

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::header::LOCATION;
 use axum::http::{HeaderValue, StatusCode};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
@@ -16,6 +17,7 @@ use streamcast_streams::{
     parse_json_object, rfc3339_millis,
 };
 use tokio::sync::oneshot;
+use utoipa::ToSchema;
 
 use super::entries::read_small_body;
 use super::operation_error::{for_stream, translate};
@@ -173,6 +175,14 @@ async fn alter(
     altered.map_err(|error| for_stream(&request.service, stream, error))
 }
 
+/// Response to an accepted request to delete a stream.
+#[derive(Serialize, ToSchema)]
+pub(super) struct DeletedStream<'a> {
+    id: &'a str,
+    name: &'a str,
+    state: &'a str,
+}
+
 /// Handles `DELETE /v1/streams/{stream}`.
 pub(crate) async fn delete(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     let stream = find_managed(&request)?;
@@ -203,8 +213,8 @@ pub(crate) async fn delete(request: BatchApiRequestParts, body: Body) -> Handler
             error => for_stream(&request.service, &stream, error),
         })?),
     }
-    let response = json!({"id": stream.id, "name": stream.served.name, "state": "deleting"});
-    Ok(response::json(StatusCode::ACCEPTED, response.to_string()))
+    let deleted = DeletedStream { id: &stream.id, name: &stream.served.name, state: "deleting" };
+    Ok(response::serialized(StatusCode::ACCEPTED, &deleted))
 }
 
 /// Removes the members that set column roles from a request body. `null` removes a role.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use streamcast_streams::ControlApiError;
 use utoipa::openapi::header::HeaderBuilder;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
@@ -12,6 +12,7 @@ use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, Response, ResponseBu
 use utoipa::{IntoParams, IntoResponses, OpenApi, ToSchema};
 
 use crate::http::openapi::{AUTHENTICATION_ERRORS, error_responses};
+use crate::http::response::ErrorEnvelope;
 
 /// OpenAPI description of the control API's routes.
 #[derive(OpenApi)]
@@ -25,7 +26,7 @@ use crate::http::openapi::{AUTHENTICATION_ERRORS, error_responses};
         super::routes::migrate,
         super::routes::operation
     ),
-    components(schemas(ErrorEnvelope, ChangeAcceptedResponseDoc)),
+    components(schemas(ErrorEnvelope, super::routes::Receipt)),
     tags((name = "control", description = "Declare, serve, stop, migrate and retire streams at run time"))
 )]
 pub(crate) struct ControlRoutesOpenApiDoc;
@@ -75,7 +76,6 @@ pub(crate) struct DeclareStreamRequestDoc {
     limits: StreamLimitsOpenApiDoc,
 }
 
-/// Backlog and size limits of one stream.
 /// Backlog and size limits of the stream.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -119,142 +119,6 @@ pub(crate) struct SchemaMigrationRequestDoc {
     schema: Value,
     /// Columns by which the stream's Iceberg table is sorted after the migration.
     sort_by: Vec<String>,
-}
-
-/// Response to an accepted mutation.
-#[derive(ToSchema)]
-#[expect(dead_code, reason = "used only for its OpenAPI schema")]
-#[schema(as = Receipt)]
-pub(crate) struct ChangeAcceptedResponseDoc {
-    /// HTTP status of the response: 202, or 200 if the stream is already in the requested state.
-    status: u16,
-    operation_id: String,
-    /// Revision number (ETag) of the stream's declaration after the requested change.
-    revision: u64,
-}
-
-/// An asynchronous operation that applies an accepted change to a stream, with its status.
-#[derive(ToSchema)]
-#[expect(dead_code, reason = "used only for its OpenAPI schema")]
-#[schema(as = OperationView)]
-pub(crate) struct OperationStatusResponseDoc {
-    id: String,
-    /// Name of the stream.
-    name: String,
-    /// Kind of change that the operation makes to its stream: `definition`, `desired` or `migration`.
-    kind: String,
-    /// Revision number (ETag) of the stream's declaration after the requested change.
-    revision: u64,
-    /// Body of the request that started the operation.
-    target: Map<String, Value>,
-    /// `accepted`, `running`, `succeeded` or `failed`.
-    status: String,
-    /// `transition_failed` if the operation failed, otherwise null.
-    #[schema(required = true)]
-    error: Option<String>,
-}
-
-/// A declared stream with its desired and observed state.
-#[derive(ToSchema)]
-#[expect(dead_code, reason = "used only for its OpenAPI schema")]
-#[schema(as = StreamView)]
-pub(crate) struct DeclaredStreamResponseDoc {
-    name: String,
-    /// The declaration with defaults filled in, and the schema exactly as submitted.
-    definition: Map<String, Value>,
-    /// Requested state of the stream: `serving`, `stopped` or `retired`.
-    desired: String,
-    /// Revision of the stream. In double quotes, it is the ETag for `If-Match`.
-    revision: u64,
-    /// UUID of the stream; null until it is first served.
-    #[schema(required = true)]
-    stream_id: Option<String>,
-    /// Id of the operation that is in progress, or that failed and must be retried.
-    #[schema(required = true)]
-    pending: Option<String>,
-    /// Revision of the storage profile when the declaration was accepted.
-    profile_revision: String,
-    profile: Map<String, Value>,
-    #[schema(inline)]
-    observed: StreamStatusResponseDoc,
-}
-
-/// Last observed state of a stream.
-#[derive(ToSchema)]
-#[expect(dead_code, reason = "used only for its OpenAPI schema")]
-#[schema(as = ObservedView)]
-pub(crate) struct StreamStatusResponseDoc {
-    /// `unknown`, `stopped`, `starting`, `serving`, `stopping`, `migrating`, `retiring`, `retired` or `error`.
-    state: String,
-    /// Id of the broker process that reported this stream state; it changes on every restart.
-    boot_id: String,
-    /// Distinguishes successive starts of the stream: a counter that the broker process increments whenever it starts
-    /// any stream. Null while the stream is not served.
-    #[schema(required = true)]
-    generation: Option<u64>,
-    revision: u64,
-    /// Time of the observation in seconds since the Unix epoch.
-    at: f64,
-    read_admission: bool,
-    write_admission: bool,
-    children_ready: bool,
-    /// `transition_failed` or `recovery_failed`; present only in the state `error`.
-    #[schema(required = false)]
-    error: String,
-}
-
-/// One page of declared streams.
-#[derive(ToSchema)]
-#[expect(dead_code, reason = "used only for its OpenAPI schema")]
-#[schema(as = StreamPage)]
-pub(crate) struct DeclaredStreamListResponseDoc {
-    /// Version of the list of declared streams, incremented by every accepted change to any of them.
-    revision: u64,
-    streams: Vec<DeclaredStreamResponseDoc>,
-    /// Cursor for the next page; null on the last page.
-    #[schema(required = true)]
-    next_cursor: Option<String>,
-}
-
-/// Identity, limits and storage profiles of a broker.
-#[derive(ToSchema)]
-#[expect(dead_code, reason = "used only for its OpenAPI schema")]
-#[schema(as = Capabilities)]
-pub(crate) struct BrokerCapabilitiesResponseDoc {
-    version: u32,
-    broker_id: String,
-    boot_id: String,
-    /// Maximum size of a WebSocket message in bytes.
-    transport_max_bytes: u64,
-    /// Maximum size of a control request body in bytes.
-    control_max_bytes: u64,
-    max_pending: u64,
-    storage_profiles: Map<String, Value>,
-    /// Names of the streams that are configured to keep their full history and so cannot be recreated, migrated or
-    /// retired.
-    history_prefix_protected: Vec<String>,
-    wire_versions: Map<String, Value>,
-}
-
-/// Error response of the control API.
-#[derive(ToSchema)]
-#[expect(dead_code, reason = "used only for its OpenAPI schema")]
-pub(crate) struct ErrorEnvelope {
-    #[schema(inline)]
-    error: ErrorBody,
-}
-
-/// Code, message and retry hint of a control API error.
-#[derive(ToSchema)]
-#[expect(dead_code, reason = "used only for its OpenAPI schema")]
-pub(crate) struct ErrorBody {
-    code: String,
-    /// Human-readable error message: the error `code` with spaces in place of underscores.
-    message: String,
-    /// True if the error is transient, so that retrying the same request may succeed.
-    retryable: bool,
-    #[schema(required = true)]
-    operation_id: Option<String>,
 }
 
 fn string_enum(list: &[&str]) -> Object {

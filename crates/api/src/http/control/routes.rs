@@ -9,19 +9,22 @@ use axum::extract::{FromRef, State};
 use axum::http::header::{ETAG, IF_MATCH, IF_NONE_MATCH, LOCATION};
 use axum::http::{HeaderValue, Request, Response, StatusCode, Uri};
 use axum::routing::{get, post, put};
+use serde::Serialize;
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::is_managed_name;
 use streamcast_streams::{
-    ControlApiError, ErrorKind, IdempotentStreamChangeRequest, StoredIdempotentResponse, StreamChangeKind,
-    StreamChangeRequest, StreamRegistry, StreamService, revision_etag, try_spawn_blocking,
+    BrokerCapabilities, ControlApiError, DeclaredStreamPage, DeclaredStreamView, ErrorKind,
+    IdempotentStreamChangeRequest, OperationView, StoredIdempotentResponse, StreamChangeKind, StreamChangeRequest,
+    StreamRegistry, StreamService, revision_etag, try_spawn_blocking,
 };
 use tokio::sync::Semaphore;
+use utoipa::ToSchema;
 
 use super::request::{idempotency_key, joined_header, json_body, parse_list_params, resource_name};
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::content_encoding::with_accept_identity;
-use crate::http::response::{error_envelope_with_message, json, method_not_allowed, with_challenge, with_header};
+use crate::http::response::{error_envelope_with_message, method_not_allowed, serialized, with_challenge, with_header};
 
 /// Path prefix of all control API routes.
 pub(crate) const CONTROL_API_PREFIX: &str = "/control/v1";
@@ -100,7 +103,7 @@ async fn only_post() -> Response<Body> {
     tag = "control",
     summary = "Get the broker's identity and capabilities",
     responses(
-        (status = 200, description = "Identity, limits and storage profiles", body = super::openapi::BrokerCapabilitiesResponseDoc),
+        (status = 200, description = "Identity, limits and storage profiles", body = BrokerCapabilities),
         super::openapi::CallerInfoErrors,
     )
 )]
@@ -111,7 +114,7 @@ pub(super) async fn capabilities(
     respond(async {
         require(&caller, AuthAction::ControlRead, AuthResource::Collection)?;
         registry.check_open()?;
-        Ok(json(StatusCode::OK, registry.capabilities().to_text()))
+        Ok(serialized(StatusCode::OK, &registry.capabilities()))
     })
     .await
 }
@@ -126,7 +129,7 @@ pub(super) async fn capabilities(
         ("cursor" = Option<String>, Query, description = "`next_cursor` of the previous page"),
     ),
     responses(
-        (status = 200, description = "One page of declared streams", body = super::openapi::DeclaredStreamListResponseDoc),
+        (status = 200, description = "One page of declared streams", body = DeclaredStreamPage),
         super::openapi::ListStreamsErrors,
     )
 )]
@@ -141,7 +144,7 @@ pub(super) async fn list(
         let page = parse_list_params(uri.query())?;
         let visible = |name: &str| caller.allows(AuthAction::ControlRead, AuthResource::Stream(name));
         let listed = registry.list(page.limit, page.cursor.as_ref(), visible)?;
-        Ok(json(StatusCode::OK, listed.to_text()))
+        Ok(serialized(StatusCode::OK, &listed))
     })
     .await
 }
@@ -153,7 +156,7 @@ pub(super) async fn list(
     summary = "Get a declared stream with its desired and observed state",
     params(("name" = String, Path, description = "The stream")),
     responses(
-        (status = 200, description = "The stream", body = super::openapi::DeclaredStreamResponseDoc,
+        (status = 200, description = "The stream", body = DeclaredStreamView,
             headers(("ETag" = String, description = "The stream's revision in double quotes"))),
         super::openapi::GetStreamErrors,
     )
@@ -167,8 +170,8 @@ pub(super) async fn view(
         let name = resource_name(uri.path());
         require(&caller, AuthAction::ControlRead, AuthResource::Stream(&name))?;
         registry.check_open()?;
-        let (view, revision) = registry.view(&name)?;
-        Ok(with_etag(json(StatusCode::OK, view.to_text()), revision))
+        let view = registry.view(&name)?;
+        Ok(with_etag(serialized(StatusCode::OK, &view), view.revision))
     })
     .await
 }
@@ -180,7 +183,7 @@ pub(super) async fn view(
     summary = "Get an operation and its progress",
     params(("id" = String, Path, description = "Operation id from the response to a mutation")),
     responses(
-        (status = 200, description = "The operation", body = super::openapi::OperationStatusResponseDoc),
+        (status = 200, description = "The operation", body = OperationView),
         super::openapi::GetOperationErrors,
     )
 )]
@@ -193,9 +196,9 @@ pub(super) async fn operation(
         require(&caller, AuthAction::ControlRead, AuthResource::Collection)?;
         control.registry.check_open()?;
         let id = resource_name(uri.path());
-        let (name, operation) = control.run_blocking(move |registry| registry.operation(&id)).await?;
-        require(&caller, AuthAction::ControlRead, AuthResource::Stream(&name))?;
-        Ok(json(StatusCode::OK, operation.to_text()))
+        let operation = control.run_blocking(move |registry| registry.operation(&id)).await?;
+        require(&caller, AuthAction::ControlRead, AuthResource::Stream(&operation.name))?;
+        Ok(serialized(StatusCode::OK, &operation))
     })
     .await
 }
@@ -324,11 +327,21 @@ async fn mutate(
     .await
 }
 
+/// Response to an accepted mutation.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Receipt<'a> {
+    /// HTTP status of the response: 202, or 200 if the stream is already in the requested state.
+    status: u16,
+    operation_id: &'a str,
+    /// Revision number (ETag) of the stream's declaration after the requested change.
+    revision: u64,
+}
+
 fn accepted(receipt: &StoredIdempotentResponse) -> Response<Body> {
     let status = if receipt.no_op { StatusCode::OK } else { StatusCode::ACCEPTED };
     let (id, revision) = (&receipt.operation_id, receipt.revision);
-    let body = format!(r#"{{"status":{},"operation_id":"{id}","revision":{revision}}}"#, status.as_u16());
-    let response = with_etag(json(status, body), revision);
+    let body = Receipt { status: status.as_u16(), operation_id: id, revision };
+    let response = with_etag(serialized(status, &body), revision);
     match HeaderValue::from_str(&format!("{CONTROL_API_PREFIX}/operations/{id}")) {
         Ok(location) => with_header(response, LOCATION, location),
         Err(_) => response,

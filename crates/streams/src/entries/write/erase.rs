@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use serde_json::{Value, json};
+use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use streamcast_journal::{
     Command, CommandOutcome, CommittedRowErasure, IdempotencyKey, IdempotentRequestKind, ReplacementRows, ReplayFilter,
@@ -23,7 +23,6 @@ use crate::entries::read::follow::StreamingRead;
 use crate::entries::read::page::ReadRequest;
 use crate::entries::scan::{JsonScanner, JsonSpan};
 use crate::entries::service::{DurableStream, StreamService, unexpected_outcome};
-use crate::entries::time::rfc3339_millis;
 
 /// Selects the entries that an erasure removes.
 enum RowsToErase {
@@ -357,22 +356,12 @@ impl StreamService {
     ///
     /// # Errors
     /// `Unavailable` if the journal cannot be read.
-    pub async fn erasures(&self, stream: &DurableStream, limit: usize) -> Result<Vec<Value>, RequestError> {
+    pub async fn erasures(
+        &self,
+        stream: &DurableStream,
+        limit: usize,
+    ) -> Result<Vec<CommittedRowErasure>, RequestError> {
         let (id, limit) = (stream.journal_id, u32::try_from(limit).unwrap_or(u32::MAX));
-        let markers = self.query(move |journal| journal.erasures(id, limit)).await?;
-        Ok(markers.iter().map(|marker| erasure_view(stream, marker)).collect())
+        self.query(move |journal| journal.erasures(id, limit)).await
     }
-}
-
-/// Renders an erasure marker as the JSON object that the API returns.
-#[must_use]
-pub fn erasure_view(stream: &DurableStream, marker: &CommittedRowErasure) -> Value {
-    json!({
-        "batchId": stream.codec.batch_id(marker.ts_us, marker.offset),
-        "committedAt": rfc3339_millis(marker.ts_us),
-        "erased": marker.records,
-        "duplicate": marker.duplicate,
-        "cursor": stream.codec.cursor(marker.offset + 1),
-        "purgedAt": marker.purged_us.map(rfc3339_millis),
-    })
 }

@@ -314,7 +314,7 @@ fn run(steps: &[ModelStep]) {
 
 fn check(fixture: &RegistryFixture, model: &RegistryModel, ids: &mut BTreeMap<&'static str, String>, number: usize) {
     assert_eq!(fixture.registry.0.state().records.len(), model.streams.len());
-    let listed = fixture.registry.list(10, None, |_| true).expect("a list").to_text();
+    let listed = serde_json::to_string(&fixture.registry.list(10, None, |_| true).expect("a list")).expect("JSON");
     assert!(listed.starts_with(&format!(r#"{{"revision":{},"#, model.collection)), "step {number}: {listed}");
     for (name, stream) in &model.streams {
         let view: serde_json::Value = serde_json::from_str(&fixture.view(name)).expect("a view");

@@ -57,7 +57,9 @@ fn listing_paginates_until_the_collection_changes() {
     let mut pages = Vec::new();
     let mut cursor = None;
     loop {
-        let page = fixture.registry.list(2, cursor.as_ref(), |name| name != "b").expect("a page").to_text();
+        let page =
+            serde_json::to_string(&fixture.registry.list(2, cursor.as_ref(), |name| name != "b").expect("a page"))
+                .expect("JSON");
         let page: serde_json::Value = serde_json::from_str(&page).expect("json");
         let names = page["streams"].as_array().expect("streams").iter();
         pages

@@ -92,7 +92,9 @@ impl RegistryFixture {
     }
 
     pub(crate) fn view(&self, name: &str) -> String {
-        self.registry.view(name).map_or_else(|error| error.code().to_owned(), |(view, _)| view.to_text())
+        self.registry
+            .view(name)
+            .map_or_else(|error| error.code().to_owned(), |view| serde_json::to_string(&view).expect("JSON"))
     }
 
     /// Runs all queued operations and returns the stream's desired and observed state.
@@ -271,7 +273,8 @@ fn failed_operation_accepts_only_a_retry() {
     fixture.fake.state().failing.push("a".to_owned());
     let first = fixture.desire("a", "serving", 1).expect("accepted");
     assert_eq!(fixture.settled("a"), ("serving".to_owned(), "error".to_owned()));
-    let operation = fixture.registry.operation(&first.operation_id).expect("an operation").1.to_text();
+    let operation =
+        serde_json::to_string(&fixture.registry.operation(&first.operation_id).expect("an operation")).expect("JSON");
     assert!(operation.ends_with(r#""status":"failed","error":"transition_failed"}"#), "{operation}");
     assert!(fixture.view("a").contains(&format!(r#""pending":"{}""#, first.operation_id)));
     assert!(fixture.view("a").ends_with(r#""children_ready":true,"error":"transition_failed"}}"#));
