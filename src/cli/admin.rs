@@ -280,6 +280,21 @@ pub(crate) enum AdminCallError {
 }
 
 impl AdminCallError {
+    /// Whether the operation may have run although no result arrived.
+    pub(crate) fn is_outcome_unknown(&self) -> bool {
+        use ClientError::{ConnectionLost, Http, NoResponse, Protocol, TimedOut};
+        matches!(
+            self,
+            Self::Transport(
+                ConnectionLost(_)
+                    | NoResponse
+                    | Protocol(_)
+                    | TimedOut { .. }
+                    | Http(HttpStatusError::Other(502 | 504))
+            )
+        )
+    }
+
     /// Prints the error and returns the matching exit status.
     pub(crate) fn report(self) -> CliExitCode {
         let error = match self {

@@ -45,7 +45,7 @@ class ConstraintTests(ApiCase):
             pyarrow.parquet.write_table(pa.table({"x": [value]}), path)
         else:
             path.write_text(json.dumps({"x": value}) + "\n")
-        command = [ADAPTER.program(), "ingest", name, path, "--root", self.broker.root]
+        command = [ADAPTER.program(), "ingest", name, path, "--again", "--root", self.broker.root]
         return subprocess.run(command, capture_output=True, text=True, timeout=60)
 
     def schema_file(self, schema: dict):

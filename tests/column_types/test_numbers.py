@@ -44,7 +44,7 @@ class NumberTests(ApiCase):
         self.run_command("publish", self.broker.uri("raw"), given=ROW)
         (self.broker.home / "rows.ndjson").write_text(ROW)
         self.broker.tool("ingest", "raw", self.broker.home / "rows.ndjson")
-        await self.offline("ingest", "raw", self.broker.home / "rows.ndjson")
+        await self.offline("ingest", "raw", self.broker.home / "rows.ndjson", "--again")
         for _ in "journal", "table":
             outputs = [
                 self.api.read("raw").body.decode(),

@@ -33,7 +33,7 @@ class FileLayout(AsyncCase):
         return broker
 
     def ingest(self, broker: LakeBroker, rows: pa.Table) -> None:
-        pq.write_table(rows, broker.home / "rows.parquet")
+        pq.write_table(rows, broker.home / "rows.parquet", "--again")
         self.run_command(broker, "ingest", "s", broker.home / "rows.parquet")
 
     def table(self, broker: LakeBroker) -> StaticTable:

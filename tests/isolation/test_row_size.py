@@ -57,7 +57,7 @@ class RowSize(AsyncTestCase):
             pa.parquet.write_table(pa.table({"s": ["a", ESCAPED]}), broker.home / "large.parquet")
             (broker.home / "large.csv").write_text(f"s\na\n{LONGEST}x\n")
             (broker.home / "large.ndjson").write_text(f'{{"s":"a"}}\n{{"s":"{LONGEST}x"}}\n')
-            (broker.home / "largest.csv").write_text(f"s\n{LONGEST}\n")
+            (broker.home / "largest.csv", "--again").write_text(f"s\n{LONGEST}\n")
             for is_online in True, False:
                 await (broker.ready() if is_online else broker.stop())
                 for name in "large.parquet", "large.csv", "large.ndjson":

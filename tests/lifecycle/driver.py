@@ -275,11 +275,10 @@ class Ingest(CommandCase):
         check(rows == [(i, i) for i in range(1, len(rows) + 1)], f"the tables have {rows}")
 
     def rerun(self):
-        # Resume after the rows that were loaded before the kill.
         end = json.loads(call("show", "r", "--root", self.sandbox.root, "--json").stdout)["end_offset"]
         loaded = end - ROWS - 1
-        check(loaded in (0, self.half, ROWS), f"half of a file is loaded: the next offset is {end}")
-        call(*self.command(), "--skip-rows", loaded)
+        check(loaded in (0, ROWS), f"part of the files is loaded: the next offset is {end}")
+        call(*self.command())
 
     def expected_rows(self):
         return [(i, i) for i in range(1, 2 * ROWS + 1)]

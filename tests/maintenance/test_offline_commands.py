@@ -195,7 +195,7 @@ class OfflineCommandTests(unittest.TestCase):
             line = on_a_terminal("ingest", "t", rows, "--root", broker.root)
             self.assertIn("rows", line)
             self.assertIn("\r", line)
-            plain = subprocess.run([BINARY, "ingest", "t", rows, "--root", broker.root], capture_output=True, text=True, timeout=60)
+            plain = subprocess.run([BINARY, "ingest", "t", rows, "--again", "--root", broker.root], capture_output=True, text=True, timeout=60)
             self.assertEqual((plain.returncode, plain.stderr), (0, ""))
             self.assertIn("300000 rows loaded", plain.stdout)
             self.assertEqual(len(broker.published()), 600_000)
@@ -227,7 +227,7 @@ class OfflineCommandTests(unittest.TestCase):
                 file.write_table(rows)
             self.assertIn("900 rows loaded", call("ingest", "t", packed, "--root", broker.root))
 
-    def test_partial_ingest_resumes_with_suggested_skip_rows(self):
+    def test_failed_ingest_keeps_none_of_its_finished_files(self):
         # A file holds at least one row group, and those of a sorted stream are small.
         with LakeBroker("target_compact_bytes = 1024", stream='sort_by = ["id"]') as broker:
             broker.stop()
@@ -243,11 +243,9 @@ class OfflineCommandTests(unittest.TestCase):
             output = command(broker, "ingest", "t", *files)
             self.assertEqual(output.returncode, 4, output.stderr)
             self.assertIn(f"row 998 of {files[1]}", output.stderr)
-            loaded = json.loads(command(broker, "show", "t", "--json").stdout)["end_offset"] - 1
-            self.assertIn(f"{loaded} rows are loaded, offsets 1 to {loaded}", output.stderr)
-            self.assertIn(f"to resume, load {files[1]} with --skip-rows {loaded - 2}, followed by the remaining files", output.stderr)
+            self.assertEqual(list(broker.root.glob("**/ingested/*")), [])
             write(1, list(range(2, 1_000)))
-            call("ingest", "t", *files[1:], "--skip-rows", str(loaded - 2), "--config", broker.config)
+            call("ingest", "t", *files, "--config", broker.config)
             rows = StaticTable.from_metadata(str(broker.table())).scan(selected_fields=("litelink_offset", "id")).to_arrow()
             self.assertEqual(sorted(zip(*rows.to_pydict().values())), [(each + 1, each) for each in range(1_001)])
 

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use streamcast_columnar::IngestOptions;
-use streamcast_lake::LifecycleError;
-use streamcast_proto::{ColumnRolesUpdate, RetentionUpdate, Schema};
+use streamcast_proto::{ColumnRolesUpdate, RetentionUpdate};
 use streamcast_streams::{
     AlterArgs, FileLoad, LocalLoadTarget, MigrateArgs, ServiceError, StreamRef, StreamService, lifecycle_error,
     load_files,

@@ -29,7 +29,7 @@ thread_local! {
 
 impl StreamHandle {
     /// Sends one row, which must serialize to a JSON object, and returns its offset once it is durable. A live-only
-    /// stream returns `None` once the row is queued for its subscribers.
+    /// stream returns `None` once the row is queued for its subscribers, and a stream with a unique key for a duplicate.
     ///
     /// # Errors
     /// As [`Self::send_many`].
@@ -41,7 +41,7 @@ impl StreamHandle {
     }
 
     /// Sends rows atomically, and returns their consecutive offsets once they are durable. A live-only stream returns
-    /// `None` once they are queued for its subscribers.
+    /// `None` once they are queued for its subscribers. Duplicates that a unique key drops get no offset.
     ///
     /// The rows are serialized at once, and submitted when the future is first polled. Concurrent sends share
     /// transactions with each other and with remote publishers, and their order is unspecified. The call waits while

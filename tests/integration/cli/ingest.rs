@@ -21,7 +21,7 @@ fn corrupt_arrow_file_is_reported_on_one_line() {
 
 /// Whether the signal or the end of the load comes first, the printed summary matches the stored rows.
 #[test]
-fn interrupted_ingest_reports_loaded_rows() {
+fn interrupted_ingest_loads_all_rows_or_none() {
     const ROWS: usize = 400_000;
     let directory = tempfile::tempdir().expect("a directory");
     std::fs::write(directory.path().join("s.json"), SCHEMA).expect("a file");

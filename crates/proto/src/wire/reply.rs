@@ -124,10 +124,11 @@ pub fn truncate_detail(detail: &str) -> Cow<'_, str> {
 pub enum PublishReply {
     /// Success reply: the published rows were stored or, on a live-only stream, forwarded to subscribers.
     Ok {
-        /// Offset of each row; `None` on a live-only stream, or for a duplicate whose offset the broker no longer
-        /// knows.
+        /// Offset of each row; `None` on a live-only stream, for a dropped row, or for a resent row whose offset the
+        /// broker no longer knows.
         offsets: Vec<Option<u64>>,
-        /// Number of rows at the start of the publish frame that the broker had already stored.
+        /// Number of rows that the broker had already stored: resent rows at the start of the frame, and rows that the
+        /// stream's unique key dropped.
         dup: u64,
     },
     /// The frame or one of its rows is invalid, and nothing was stored. Holds the broker's explanation.
@@ -155,6 +156,8 @@ impl PublishReply {
             ok: Option<Vec<Option<u64>>>,
             #[serde(default)]
             dup: u64,
+            #[serde(default)]
+            dropped: u64,
             error: Option<String>,
             detail: Option<String>,
             expected: Option<u64>,
@@ -174,7 +177,7 @@ impl PublishReply {
             },
             (Some("commit_failed"), _) => Ok(Self::CommitFailed(detail("commit_failed"))),
             (Some(code), _) => Ok(Self::Rejected(detail(code))),
-            (None, Some(offsets)) => Ok(Self::Ok { offsets, dup: fields.dup }),
+            (None, Some(offsets)) => Ok(Self::Ok { offsets, dup: fields.dup.saturating_add(fields.dropped) }),
             (None, None) => Err(invalid("neither `ok` nor `error` is present".to_owned())),
         }
     }
@@ -226,6 +229,7 @@ mod tests {
     fn parses_every_reply_type() {
         for (frame, reply) in [
             (r#"{"ok":[1,2]}"#, PublishReply::Ok { offsets: vec![Some(1), Some(2)], dup: 0 }),
+            (r#"{"ok":[null],"dropped":1}"#, PublishReply::Ok { offsets: vec![None], dup: 1 }),
             (r#"{"ok":[null,5],"dup":1}"#, PublishReply::Ok { offsets: vec![None, Some(5)], dup: 1 }),
             (r#"{"error":"bad_frame","detail":"d"}"#, PublishReply::Rejected("d".into())),
             (r#"{"error":"rejected"}"#, PublishReply::Rejected("rejected".into())),

@@ -1,0 +1,1 @@
+"""Atomic loads, backfills, unique keys and amendments."""
