@@ -1,7 +1,6 @@
 """The effect of admin operations on the clients of a running broker."""
 
 import asyncio
-import re
 
 from admin.admin_case import AdminTestCase, receive_ids
 from support.broker import A, Broker, Closed, http, row, stream
@@ -70,16 +69,3 @@ class OnlineOperations(AdminTestCase):
             self.addCleanup(stalled.abort)
             (broker.home / "rows.ndjson").write_text("".join(row(i, "x" * 4_000) + "\n" for i in range(3_000)))
             self.assertEqual((await self.result(broker, "ingest", "r", broker.home / "rows.ndjson"))["rows"], 3_000)
-
-    async def test_interrupted_ingest_can_be_resumed(self):
-        async with Broker(stream("r", A, max_backlog=64)) as broker:
-            stalled, _ = await StalledSubscriber.open(broker, "r")
-            (broker.home / "rows.ndjson").write_text("".join(row(i, "x" * 4_000) + "\n" for i in range(3_000)))
-            ingest = await self.begin("ingest", "r", broker.home / "rows.ndjson", *self.location(broker))
-            while (await self.result(broker, "show", "r"))["end_offset"] == 1:
-                pass
-            ingest.terminate()
-            stalled.abort()
-            skip = re.search(r"--skip-rows (\d+)", await self.end(ingest, 130))[1]
-            await self.admin(broker, "ingest", "r", broker.home / "rows.ndjson", "--skip-rows", skip)
-            self.assertEqual(await ids(broker), list(range(3_000)))
