@@ -24,7 +24,7 @@ CONSTRAINTS = {
     "maximum": ({"type": "number", "format": "float", "maximum": 0.1}, 0.1, 0.11),
     "multipleOf": ({"type": "number", "multipleOf": 0.1}, 0.3, 0.35),
     "pattern": (SYMBOL, "ES", "ES\n"),
-    "format": (TEXT | {"format": "date"}, "2024-02-29", "2025-02-29"),
+    "format": (TEXT | {"format": "time"}, "05:06:07", "25:00:00"),
     "uniqueItems": ({"type": "array", "items": TEXT, "uniqueItems": True}, ["a", "b"], ["a", "a"]),
 }
 

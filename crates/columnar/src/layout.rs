@@ -273,6 +273,7 @@ fn data_type(kind: &ColumnDataType) -> DataType {
         ColumnDataType::Float64 => DataType::Float64,
         ColumnDataType::String => DataType::Utf8,
         ColumnDataType::Timestamp => DataType::Timestamp(TimeUnit::Microsecond, Some(UTC_ZONE.into())),
+        ColumnDataType::Date => DataType::Date32,
         ColumnDataType::Decimal { precision, scale } => DataType::Decimal128(*precision, scale.cast_signed()),
         // Parquet has no zero-width fixed type, so such a column is stored as variable-length binary.
         ColumnDataType::Binary { width_bytes: None | Some(0), .. } => DataType::Binary,

@@ -103,8 +103,8 @@ pub use stream::time_bound::{InvalidTimeBound, TimeBound};
 pub use text::is_unprintable;
 pub use unix_peer::{format_peer, unix_peer_ip, unix_peer_uid};
 pub use value::{
-    EpochUnit, MAX_DECIMAL_PRECISION, TIMESTAMP_RANGE_MICROS, ValueError, parse_decimal, parse_timestamp,
-    parse_timestamp_nanos, write_decimal, write_timestamp,
+    DATE_RANGE_DAYS, EpochUnit, MAX_DECIMAL_PRECISION, TIMESTAMP_RANGE_MICROS, ValueError, parse_date, parse_decimal,
+    parse_timestamp, parse_timestamp_nanos, write_date, write_decimal, write_timestamp,
 };
 pub use websocket::block::EncodedFrameBatch;
 pub use websocket::frame::{

@@ -22,6 +22,7 @@ fn spec() -> impl Strategy<Value = String> {
         Just(("number", ",\"format\":\"float\"")),
         Just(("string", "")),
         Just(("string", ",\"format\":\"date-time\"")),
+        Just(("string", ",\"format\":\"date\"")),
         proptest::sample::select(&DECIMAL_FORMATS[..]).prop_map(|format| ("string", format)),
         Just(("integer", ",\"format\":\"epoch-ms\"")),
         Just(("string", ",\"contentEncoding\":\"base16\"")),
@@ -184,6 +185,7 @@ pub fn arb_row_for(schema: &Schema, shuffled: bool) -> BoxedStrategy<String> {
                 r#""[1-8][0-9]{3}-0[1-9]-[12][1-8][T ][01][0-9]:[0-5]7:[0-5]9(\.[0-9]{3}|\.[0-9]{6})?(Z|[+-]0[0-9]:30)""#
                     .boxed()
             }
+            ColumnDataType::Date => r#""[1-9][0-9]{3}-0[1-9]-[012][1-8]""#.boxed(),
             &ColumnDataType::Decimal { precision, scale } => {
                 let limit = 10_i128.pow(precision.into());
                 (1 - limit..limit, 0..u32::from(precision))

@@ -106,6 +106,7 @@ impl ColumnConverter {
                 let micros = micros.as_primitive::<Int64Type>().reinterpret_cast::<TimestampMicrosecondType>();
                 Ok(Arc::new(micros.with_data_type(field.data_type().clone())))
             }
+            (_, ColumnDataType::Date) => super::date::to_dates(&array),
             (DataType::Timestamp(unit, _), _) if is_number => Err(format!(
                 "has no time unit, but the file has timestamps in {}; declare it as {:?} or \"date-time\"",
                 unit_name(epoch_unit(*unit)),
@@ -118,7 +119,7 @@ impl ColumnConverter {
                 ))
             }
             (DataType::Date32 | DataType::Date64, _) if is_number => {
-                Err("has no time unit, but the file has dates; declare it as \"date-time\" or a string".to_owned())
+                Err("has no time unit, but the file has dates; declare it as \"date\"".to_owned())
             }
             (from, ColumnDataType::Decimal { precision, scale }) => {
                 let is_valid =

@@ -8,11 +8,11 @@ use arrow::array::{
 };
 use arrow::buffer::{Buffer, NullBuffer, OffsetBuffer, ScalarBuffer};
 use arrow::datatypes::{
-    ArrowPrimitiveType, DataType, Decimal128Type, Field, Float32Type, Float64Type, Int32Type, Int64Type,
+    ArrowPrimitiveType, DataType, Date32Type, Decimal128Type, Field, Float32Type, Float64Type, Int32Type, Int64Type,
     TimestampMicrosecondType,
 };
 use arrow::error::ArrowError;
-use streamcast_proto::{BinaryTextEncoding, Column, ColumnDataType, parse_decimal, parse_timestamp};
+use streamcast_proto::{BinaryTextEncoding, Column, ColumnDataType, parse_date, parse_decimal, parse_timestamp};
 
 use super::scanner::{JsonCursor, JsonScanError};
 
@@ -34,6 +34,7 @@ enum ColumnValueBuffer {
     Float64(Vec<f64>),
     String(ByteStringBuffer),
     Timestamp(Vec<i64>),
+    Date(Vec<i32>),
     Decimal { precision: u8, scale: u8, values: Vec<i128> },
     Binary { encoding: BinaryTextEncoding, strings: ByteStringBuffer },
     Fixed { encoding: BinaryTextEncoding, width: usize, bytes: Vec<u8> },
@@ -95,6 +96,7 @@ impl ColumnBuilder {
             ColumnDataType::Int32 => ColumnValueBuffer::Int32(Vec::new()),
             ColumnDataType::Int64 | ColumnDataType::EpochTime(_) => ColumnValueBuffer::Int64(Vec::new()),
             ColumnDataType::Timestamp => ColumnValueBuffer::Timestamp(Vec::new()),
+            ColumnDataType::Date => ColumnValueBuffer::Date(Vec::new()),
             &ColumnDataType::Decimal { precision, scale } => {
                 ColumnValueBuffer::Decimal { precision, scale, values: Vec::new() }
             }
@@ -149,6 +151,10 @@ impl ColumnBuilder {
             ColumnValueBuffer::Timestamp(values) => match parse_timestamp(cursor.plain_string()?) {
                 Ok(micros) => values.push(micros),
                 Err(_) => return cursor.fail("invalid timestamp"),
+            },
+            ColumnValueBuffer::Date(values) => match parse_date(cursor.plain_string()?) {
+                Ok(days) => values.push(days),
+                Err(_) => return cursor.fail("invalid date"),
             },
             ColumnValueBuffer::Decimal { precision, scale, values } => {
                 match parse_decimal(cursor.plain_string()?, *precision, *scale) {
@@ -239,7 +245,7 @@ impl ColumnBuilder {
     fn push_null(&mut self) {
         match &mut self.values {
             ColumnValueBuffer::Bool(values) => values.append(false),
-            ColumnValueBuffer::Int32(values) => values.push(0),
+            ColumnValueBuffer::Int32(values) | ColumnValueBuffer::Date(values) => values.push(0),
             ColumnValueBuffer::Int64(values) | ColumnValueBuffer::Timestamp(values) => values.push(0),
             ColumnValueBuffer::Decimal { values, .. } => values.push(0),
             ColumnValueBuffer::Float32(values) => values.push(0.0),
@@ -269,6 +275,7 @@ impl ColumnBuilder {
         Ok(match &mut self.values {
             ColumnValueBuffer::Bool(values) => Arc::new(BooleanArray::new(values.finish(), nulls)),
             ColumnValueBuffer::Int32(values) => primitive::<Int32Type>(values, nulls),
+            ColumnValueBuffer::Date(values) => primitive::<Date32Type>(values, nulls),
             ColumnValueBuffer::Int64(values) => primitive::<Int64Type>(values, nulls),
             ColumnValueBuffer::Float32(values) => primitive::<Float32Type>(values, nulls),
             ColumnValueBuffer::Float64(values) => primitive::<Float64Type>(values, nulls),

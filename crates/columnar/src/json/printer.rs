@@ -2,13 +2,15 @@
 //! (docs/reference/column-types.md, "Canonical encoding").
 
 use arrow::array::{
-    Array, ArrayRef, AsArray as _, BinaryArray, BooleanArray, Decimal128Array, FixedSizeBinaryArray, Float32Array,
-    Float64Array, Int32Array, Int64Array, StringArray, TimestampMicrosecondArray,
+    Array, ArrayRef, AsArray as _, BinaryArray, BooleanArray, Date32Array, Decimal128Array, FixedSizeBinaryArray,
+    Float32Array, Float64Array, Int32Array, Int64Array, StringArray, TimestampMicrosecondArray,
 };
 use arrow::buffer::{NullBuffer, OffsetBuffer};
-use arrow::datatypes::{Decimal128Type, Float32Type, Float64Type, Int32Type, Int64Type, TimestampMicrosecondType};
+use arrow::datatypes::{
+    Date32Type, Decimal128Type, Float32Type, Float64Type, Int32Type, Int64Type, TimestampMicrosecondType,
+};
 use streamcast_proto::json::{push_f64, push_i64, push_string};
-use streamcast_proto::{BinaryTextEncoding, Column, ColumnDataType, write_decimal, write_timestamp};
+use streamcast_proto::{BinaryTextEncoding, Column, ColumnDataType, write_date, write_decimal, write_timestamp};
 
 /// Prints the values of one Arrow column as canonical JSON.
 #[derive(Debug)]
@@ -26,6 +28,7 @@ enum DowncastArrowArray {
     Float64(Float64Array),
     String(StringArray),
     Timestamp(TimestampMicrosecondArray),
+    Date(Date32Array),
     Decimal { values: Decimal128Array, scale: u8 },
     Binary(BinaryArray, BinaryTextEncoding),
     Fixed(FixedSizeBinaryArray, BinaryTextEncoding),
@@ -51,6 +54,7 @@ impl ColumnJsonPrinter {
             ColumnDataType::Timestamp => {
                 DowncastArrowArray::Timestamp(array.as_primitive_opt::<TimestampMicrosecondType>()?.clone())
             }
+            ColumnDataType::Date => DowncastArrowArray::Date(array.as_primitive_opt::<Date32Type>()?.clone()),
             &ColumnDataType::Decimal { scale, .. } => {
                 let values = array.as_primitive_opt::<Decimal128Type>()?.clone();
                 (values.scale() == scale.cast_signed()).then_some(DowncastArrowArray::Decimal { values, scale })?
@@ -113,6 +117,7 @@ impl ColumnJsonPrinter {
                 out.extend_from_slice(if values.value(row) { b"true" } else { b"false" });
             }
             DowncastArrowArray::Timestamp(values) => push_quoted(out, |out| write_timestamp(out, values.value(row))),
+            DowncastArrowArray::Date(values) => push_quoted(out, |out| write_date(out, values.value(row))),
             DowncastArrowArray::Decimal { values, scale } => {
                 push_quoted(out, |out| write_decimal(out, values.value(row), *scale));
             }

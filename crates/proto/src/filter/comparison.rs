@@ -71,9 +71,11 @@ impl Comparison {
         for (name, value) in members {
             let operator = ComparisonOperator::from_name(name)?;
             let bound = match (operator, kind, value) {
-                (ComparisonOperator::Prefix, None | Some(ColumnDataType::String), JsonValue::String(text)) => {
-                    ComparisonBound::Text(text.as_str().into())
-                }
+                (
+                    ComparisonOperator::Prefix,
+                    None | Some(ColumnDataType::String | ColumnDataType::Date),
+                    JsonValue::String(text),
+                ) => ComparisonBound::Text(text.as_str().into()),
                 (ComparisonOperator::Prefix, ..) => return Err("prefix needs a string column and a string"),
                 _ => ComparisonBound::compile(value, kind)?,
             };
@@ -123,6 +125,7 @@ impl ComparisonBound {
             (Some(Type::Decimal { .. }), _) => operand::decimal(value).map(Self::Decimal),
             (Some(Type::Timestamp), JsonValue::String(text)) => operand::instant_nanos(text).map(Self::Instant),
             (Some(Type::Timestamp), _) => Err("expected an RFC 3339 timestamp with an offset"),
+            (Some(Type::Date), _) => Ok(Self::Text(operand::date(value)?.into())),
             (Some(Type::EpochTime(unit)), JsonValue::String(text)) => {
                 let (nanos, shift) = (operand::instant_nanos(text)?, operand::unit_nanos(*unit).ilog10());
                 Self::number(&format!("{nanos}e-{shift}"))

@@ -2,7 +2,7 @@
 
 use crate::json::JsonValue;
 use crate::value::ExactDecimal;
-use crate::{EpochUnit, parse_timestamp_nanos};
+use crate::{EpochUnit, parse_date, parse_timestamp_nanos};
 
 /// Numbers of at least this magnitude may overflow an `i128` and take up to 45 µs each to format, so a filter may
 /// contain only a limited number of them.
@@ -35,6 +35,14 @@ pub(super) fn float32(value: &JsonValue) -> Option<f32> {
 /// Parses an RFC 3339 timestamp into nanoseconds since the Unix epoch.
 pub(super) fn instant_nanos(text: &str) -> Result<i128, &'static str> {
     parse_timestamp_nanos(text.as_bytes()).map_err(|_| "expected an RFC 3339 timestamp with an offset")
+}
+
+/// Checks that `value` is a date, and returns its text. Such texts sort like the dates.
+pub(super) fn date(value: &JsonValue) -> Result<&str, &'static str> {
+    match value {
+        JsonValue::String(text) if parse_date(text.as_bytes()).is_ok() => Ok(text),
+        _ => Err("expected a date such as 2025-03-04"),
+    }
 }
 
 /// Returns the length of an epoch unit in nanoseconds.

@@ -11,7 +11,7 @@ use self::RowEncodeError::{Invalid, TooLarge};
 use super::node::{BigInteger, JsonNode, JsonValueView};
 use crate::json::{JsonValue, push_f64, push_i64, push_plain_string, push_string};
 use crate::schema::{BinaryTextEncoding, ColumnDataType, ListOrMapElementType, OrderedColumns, Schema};
-use crate::value::{parse_decimal, parse_timestamp, write_decimal, write_timestamp};
+use crate::value::{parse_date, parse_decimal, parse_timestamp, write_decimal, write_timestamp};
 
 /// Largest integer accepted by a 64-bit float column: all integers up to 2^53 are exactly representable.
 pub(crate) const FLOAT64_MAX_EXACT_INTEGER: u64 = 1 << 53;
@@ -175,6 +175,10 @@ impl RowEncoder<'_> {
             (ColumnDataType::Timestamp, JsonValueView::String(text)) => {
                 let micros = parse_timestamp(text.as_bytes()).map_err(|_| Invalid)?;
                 push_quoted(self.out, |out| write_timestamp(out, micros));
+            }
+            (ColumnDataType::Date, JsonValueView::String(text)) => {
+                parse_date(text.as_bytes()).map_err(|_| Invalid)?;
+                push_quoted(self.out, |out| out.extend_from_slice(text.as_bytes()));
             }
             (ColumnDataType::EpochTime(unit), JsonValueView::Int(value)) if unit.range().contains(&value) => {
                 push_i64(self.out, value);

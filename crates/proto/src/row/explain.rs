@@ -8,7 +8,7 @@
 use super::encode::{FLOAT32_LIMIT, FLOAT32_MAX_EXACT_INTEGER, FLOAT64_MAX_EXACT_INTEGER};
 use crate::json::JsonValue;
 use crate::schema::{ColumnDataType, OFFSET_COLUMN, OrderedColumns, Schema, TIMESTAMP_COLUMN};
-use crate::value::{ValueError, parse_decimal, parse_timestamp};
+use crate::value::{ValueError, parse_date, parse_decimal, parse_timestamp};
 
 /// The members of a JSON row, with unique keys.
 type RowKeyValuePairs = [(String, JsonValue)];
@@ -215,6 +215,9 @@ fn check_type(kind: &ColumnDataType, value: &JsonValue) -> Option<SchemaViolatio
         (ColumnDataType::Timestamp, JsonValue::String(text)) => {
             return parse_timestamp(text.as_bytes()).err().map(|error| invalid("timestamp", error));
         }
+        (ColumnDataType::Date, JsonValue::String(text)) => {
+            return parse_date(text.as_bytes()).err().map(|error| invalid("date", error));
+        }
         (ColumnDataType::EpochTime(unit), JsonValue::Int(count)) => {
             return (!unit.range().contains(count)).then(|| invalid(unit.format_name(), ValueError::TimeOutOfRange));
         }
@@ -253,6 +256,7 @@ fn check_type(kind: &ColumnDataType, value: &JsonValue) -> Option<SchemaViolatio
         ColumnDataType::Float64 => "a number with a fraction or exponent, or an integer up to 2^53".to_owned(),
         ColumnDataType::String => "a string".to_owned(),
         ColumnDataType::Timestamp => "an RFC 3339 timestamp string".to_owned(),
+        ColumnDataType::Date => "a date string such as \"2025-03-04\"".to_owned(),
         ColumnDataType::Decimal { .. } => "a decimal string or number".to_owned(),
         ColumnDataType::EpochTime(unit) => format!("a 64-bit integer ({})", unit.format_name()),
         ColumnDataType::Binary { encoding, width_bytes: None } => format!("{} text", encoding.name()),

@@ -11,7 +11,7 @@ pub(crate) mod member_order;
 use super::encode::{FLOAT32_LIMIT, push_quoted};
 use crate::json::push_f64;
 use crate::schema::{BinaryTextEncoding, Column, ColumnDataType, ListOrMapElementType, Schema};
-use crate::value::{EpochUnit, parse_decimal, parse_timestamp, write_decimal, write_timestamp};
+use crate::value::{EpochUnit, parse_date, parse_decimal, parse_timestamp, write_decimal, write_timestamp};
 
 /// Decimal digits of `i64::MAX` and `i32::MAX`. The minimum values have a larger magnitude and are left to the general
 /// parser.
@@ -361,6 +361,7 @@ impl<'t> FastPathRowEncoder<'t, '_> {
             }
             ColumnDataType::Binary { encoding, width_bytes } => text.binary(*encoding, *width_bytes).map(|()| text),
             ColumnDataType::Timestamp => self.timestamp(text),
+            ColumnDataType::Date => parse_date(text.raw_string()?).ok().map(|_| text),
             ColumnDataType::Decimal { precision, scale } => self.decimal(text, *precision, *scale),
             ColumnDataType::EpochTime(unit) => text.epoch_time(*unit).map(|()| text),
             ColumnDataType::Struct(fields) => self.object(text, fields.as_slice()),

@@ -28,6 +28,8 @@ pub enum ColumnDataType {
     String,
     /// An instant with microsecond precision: an RFC 3339 string in JSON, `timestamptz` in Iceberg.
     Timestamp,
+    /// A calendar day in the years 0001 to 9999: a `YYYY-MM-DD` string in JSON, `date` in Iceberg.
+    Date,
     /// An exact decimal number: a string with `scale` fraction digits in JSON.
     Decimal {
         /// Total number of digits, 1 to 38.
@@ -60,7 +62,7 @@ impl ColumnDataType {
     pub fn slot_bits(&self) -> u64 {
         match self {
             Self::Bool => 2,
-            Self::Int32 | Self::Float32 => 33,
+            Self::Int32 | Self::Float32 | Self::Date => 33,
             Self::Int64 | Self::Float64 | Self::Timestamp | Self::EpochTime(_) => 65,
             Self::Decimal { .. } => 129,
             Self::Binary { width_bytes: Some(width), .. } => 8 * u64::from(*width) + 1,

@@ -131,13 +131,19 @@ impl Schema {
         if self.has_constraints() { Schema::from_columns(parts.collect()) } else { self.clone() }
     }
 
-    /// Returns whether this schema is `other` with further constraints, and with none removed or changed.
+    /// Returns whether this schema is `other` with further constraints, and with none removed or changed. A
+    /// date counts as a constraint on a column that `other` stores as text.
     #[must_use]
     pub fn only_adds_constraints_to(&self, other: &Schema) -> bool {
         let document = |schema: &Schema| json::parse(schema.canonical.as_bytes()).map(|it| it.to_value());
-        self.columns == other.columns
-            && self.canonical != other.canonical
-            && matches!((document(other), document(self)), (Ok(other), Ok(own)) if has_fewer_constraints(&other, &own))
+        let is_narrower = |own: &Schema| {
+            own.columns == other.columns
+                && matches!((document(other), document(own)), (Ok(other), Ok(own)) if has_fewer_constraints(&other, &own))
+        };
+        // Quotes within the strings of a canonical schema are escaped, so this replaces only keywords.
+        let dates_as_text = || self.canonical.replace(r#""format":"date""#, r#""textFormat":"date""#);
+        self.canonical != other.canonical
+            && (is_narrower(self) || Schema::compile_text(&dates_as_text(), true).is_ok_and(|own| is_narrower(&own)))
     }
 
     /// Returns a schema with only the column at `index`, nullable and without constraints.
@@ -464,6 +470,7 @@ fn string_kind(spec: &Map<String, Value>) -> Result<ColumnDataType, NestedSchema
         None => match format(spec) {
             None => return Ok(ColumnDataType::String),
             Some("date-time") => return Ok(ColumnDataType::Timestamp),
+            Some("date") => return Ok(ColumnDataType::Date),
             Some(decimal) if decimal.starts_with("decimal") => {
                 return parse_decimal_format(decimal).ok_or_else(|| {
                     nested_error(format!(
@@ -549,6 +556,7 @@ fn push_element(out: &mut Vec<u8>, kind: &ColumnDataType, nullable: bool) {
         ColumnDataType::Float64 => out.extend_from_slice(plain("number", ",\"format\":\"double\"").as_bytes()),
         ColumnDataType::String => out.extend_from_slice(plain("string", "").as_bytes()),
         ColumnDataType::Timestamp => out.extend_from_slice(plain("string", ",\"format\":\"date-time\"").as_bytes()),
+        ColumnDataType::Date => out.extend_from_slice(plain("string", ",\"format\":\"date\"").as_bytes()),
         ColumnDataType::Decimal { precision, scale } => {
             let more = format!(",\"format\":\"decimal({precision},{scale})\"");
             out.extend_from_slice(plain("string", &more).as_bytes());

@@ -84,8 +84,8 @@ impl ConstrainedType {
 
     /// Whether the canonical text is a JSON string.
     pub(super) fn is_string(&self) -> bool {
-        use ColumnDataType::{Binary, Decimal, String, Timestamp};
-        matches!(self, Self::Scalar(String | Timestamp | Decimal { .. } | Binary { .. }))
+        use ColumnDataType::{Binary, Date, Decimal, String, Timestamp};
+        matches!(self, Self::Scalar(String | Timestamp | Date | Decimal { .. } | Binary { .. }))
     }
 
     fn has(&self, measure: Measure) -> bool {

@@ -348,6 +348,7 @@ impl<'d> SchemaNormalizer<'d> {
         let is_text = type_name == "string" && encoding.is_none();
         let is_decimal_format =
             (is_text || type_name == "number") && name.is_some_and(|name| name.starts_with("decimal"));
+        let is_time_format = matches!(name, Some("date" | "date-time"));
         if let Some(encoding) = encoding {
             self.copy("contentEncoding", encoding, normalized)?;
         }
@@ -358,7 +359,7 @@ impl<'d> SchemaNormalizer<'d> {
                 ));
                 normalized.keywords.insert("format".to_owned(), DEFAULT_DECIMAL_FORMAT.into());
             }
-            (_, Some(name)) if is_text && !is_decimal_format && name != "date-time" && !name.starts_with("bytes") => {
+            (_, Some(name)) if is_text && !is_decimal_format && !is_time_format && !name.starts_with("bytes") => {
                 normalized.constraints.format = TextFormat::from_name(name);
                 // zod defines each of its own formats by a pattern.
                 let is_covered = ANNOTATION_FORMATS.contains(&name) || keywords.contains_key("pattern");

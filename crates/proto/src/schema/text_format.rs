@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use crate::value::parse_timestamp_nanos;
+use crate::value::{parse_date, parse_timestamp_nanos};
 
 /// Formats that say how a string is used, and allow every string.
 pub(super) const ANNOTATION_FORMATS: [&str; 5] = ["binary", "directory-path", "file-path", "password", "path"];
@@ -15,7 +15,7 @@ pub(super) struct TextFormat {
 }
 
 static FORMATS: [TextFormat; 15] = [
-    TextFormat { name: "date", accepts: |text| text.len() == 10 && is_timestamp(&format!("{text}T00:00:00Z")) },
+    TextFormat { name: "date", accepts: |text| parse_date(text.as_bytes()).is_ok() },
     TextFormat { name: "time", accepts: is_time },
     TextFormat { name: "duration", accepts: is_duration },
     TextFormat { name: "email", accepts: is_email },

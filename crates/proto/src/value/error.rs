@@ -6,6 +6,9 @@ pub enum ValueError {
     /// The text does not have the form of an RFC 3339 `date-time`.
     #[error("expected an RFC 3339 timestamp such as 2025-03-04T05:06:07Z")]
     TimestampSyntax,
+    /// The text does not have the form of an RFC 3339 `full-date`.
+    #[error("expected a date such as 2025-03-04")]
+    DateSyntax,
     /// The text is a local time, which does not identify an instant.
     #[error("the timestamp has no UTC offset such as Z or +01:00")]
     MissingUtcOffset,

@@ -9,4 +9,7 @@ pub(crate) use decimal::split_digits;
 pub use decimal::{MAX_DECIMAL_PRECISION, parse_decimal, write_decimal};
 pub use error::ValueError;
 pub(crate) use exact_decimal::ExactDecimal;
-pub use time::{EpochUnit, TIMESTAMP_RANGE_MICROS, parse_timestamp, parse_timestamp_nanos, write_timestamp};
+pub use time::{
+    DATE_RANGE_DAYS, EpochUnit, TIMESTAMP_RANGE_MICROS, parse_date, parse_timestamp, parse_timestamp_nanos, write_date,
+    write_timestamp,
+};

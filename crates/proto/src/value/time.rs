@@ -1,4 +1,4 @@
-//! RFC 3339 timestamps and epoch time units.
+//! RFC 3339 timestamps and dates, and epoch time units.
 
 use std::ops::RangeInclusive;
 
@@ -14,6 +14,10 @@ const LAST_SECOND: i64 = 253_402_300_799;
 
 /// Values of a timestamp column in microseconds since the Unix epoch: the years 0001 to 9999 in UTC.
 pub const TIMESTAMP_RANGE_MICROS: RangeInclusive<i64> = EpochUnit::Microseconds.range();
+
+/// Values of a date column in days since the Unix epoch: the years 0001 to 9999.
+pub const DATE_RANGE_DAYS: RangeInclusive<i32> =
+    (FIRST_SECOND / SECONDS_PER_DAY) as i32..=(LAST_SECOND / SECONDS_PER_DAY) as i32;
 
 /// Unit of an integer column that counts time since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -166,6 +170,36 @@ pub fn write_timestamp(out: &mut Vec<u8>, micros: i64) {
     out.extend_from_slice(&text);
 }
 
+/// Parses an RFC 3339 `full-date` (section 5.6) to days since the Unix epoch. Each date has only this one spelling.
+///
+/// ```
+/// # use streamcast_proto::parse_date;
+/// assert_eq!(parse_date(b"1970-02-01"), Ok(31));
+/// assert!(parse_date(b"2025-02-29").is_err());
+/// ```
+///
+/// # Errors
+/// [`ValueError`] if the text is malformed, names no day, or is outside [`DATE_RANGE_DAYS`].
+pub fn parse_date(text: &[u8]) -> Result<i32, ValueError> {
+    let [_, _, _, _, b'-', _, _, b'-', _, _] = text else { return Err(ValueError::DateSyntax) };
+    let (Ok(year), Ok(month), Ok(day)) = (number(&text[..4]), number(&text[5..7]), number(&text[8..])) else {
+        return Err(ValueError::DateSyntax);
+    };
+    if !(1..=12).contains(&month) || !(1..=days_in_month(year, month)).contains(&day) {
+        return Err(ValueError::NoSuchTime);
+    }
+    if year == 0 {
+        return Err(ValueError::TimeOutOfRange);
+    }
+    Ok(days_from_date(year, month, day) as i32)
+}
+
+/// Appends days since the Unix epoch as `2025-03-04`, without quotes. The year is written as by [`write_timestamp`].
+pub fn write_date(out: &mut Vec<u8>, days: i32) {
+    write_timestamp(out, i64::from(days).saturating_mul(SECONDS_PER_DAY * MICROS_PER_SECOND));
+    out.truncate(out.len() - "T00:00:00.000000Z".len());
+}
+
 fn days_in_month(year: i64, month: i64) -> i64 {
     match month {
         2 => 28 + i64::from(year % 4 == 0 && (year % 100 != 0 || year % 400 == 0)),
@@ -252,6 +286,27 @@ mod tests {
             ("2025-03-04T05:06:07.1234567Z", ValueError::TooManyFractionDigits(6)),
         ] {
             assert_eq!(parse_timestamp(text.as_bytes()), Err(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn dates_have_one_spelling() {
+        for (text, days) in
+            [("0001-01-01", *DATE_RANGE_DAYS.start()), ("1969-12-31", -1), ("9999-12-31", *DATE_RANGE_DAYS.end())]
+        {
+            let mut written = Vec::new();
+            write_date(&mut written, days);
+            assert_eq!(written, text.as_bytes());
+            assert_eq!(parse_date(&written), Ok(days));
+        }
+        for (text, expected) in [
+            ("2025-3-4", ValueError::DateSyntax),
+            ("2025-03-04T00:00:00Z", ValueError::DateSyntax),
+            ("2025-02-29", ValueError::NoSuchTime),
+            ("2025-00-01", ValueError::NoSuchTime),
+            ("0000-12-31", ValueError::TimeOutOfRange),
+        ] {
+            assert_eq!(parse_date(text.as_bytes()), Err(expected), "{text}");
         }
     }
 

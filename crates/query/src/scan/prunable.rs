@@ -43,7 +43,7 @@ fn is_prunable(expr: &Arc<dyn PhysicalExpr>, schema: &Schema) -> bool {
 
 fn preserves_order(source: &DataType, target: &DataType) -> bool {
     match source {
-        DataType::Timestamp(..) => matches!(target, DataType::Timestamp(..) | DataType::Date32),
+        DataType::Timestamp(..) | DataType::Date32 => matches!(target, DataType::Timestamp(..) | DataType::Date32),
         _ => (source.is_numeric() && target.is_numeric()) || (source.is_string() && target.is_string()),
     }
 }

@@ -196,6 +196,7 @@ fn decode_bound(bytes: &[u8], data_type: &DataType) -> Option<ScalarValue> {
     Some(match data_type {
         DataType::Boolean => ScalarValue::from(*bytes.first()? != 0),
         DataType::Int32 => i32::from_le_bytes(bytes.try_into().ok()?).into(),
+        DataType::Date32 => ScalarValue::Date32(bytes.try_into().ok().map(i32::from_le_bytes)),
         DataType::Int64 => ScalarValue::Int64(long()),
         DataType::Float32 => f32::from_le_bytes(bytes.try_into().ok()?).into(),
         DataType::Float64 => f64::from_le_bytes(bytes.try_into().ok()?).into(),

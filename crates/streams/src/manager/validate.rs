@@ -149,7 +149,7 @@ pub(crate) fn with_stored_schema<'c>(
     } else if !declared.may_migrate() && layout.only_adds_constraints(&record.schema_canonical) {
         tracing::warn!(
             stream = record.name,
-            "the configured schema's constraints are not enforced until the stream is migrated to it"
+            "the configured schema's constraints or date types are not enforced until the stream is migrated to it"
         );
     } else if declared.schema.is_some() {
         return Ok(completed);

@@ -159,6 +159,7 @@ fn iceberg_type(field: &Field) -> Result<Type, ParquetCodecError> {
         DataType::Float64 => Type::Primitive(PrimitiveType::Double),
         DataType::Utf8 => Type::Primitive(PrimitiveType::String),
         DataType::Timestamp(TimeUnit::Microsecond, Some(_)) => Type::Primitive(PrimitiveType::Timestamptz),
+        DataType::Date32 => Type::Primitive(PrimitiveType::Date),
         DataType::Decimal128(precision, scale) => Type::Primitive(PrimitiveType::Decimal {
             precision: (*precision).into(),
             scale: u32::try_from(*scale).map_err(|_| unknown())?,
@@ -205,6 +206,7 @@ fn arrow_field(field: &NestedField) -> Result<Field, ParquetCodecError> {
         Type::Primitive(PrimitiveType::Double) => DataType::Float64,
         Type::Primitive(PrimitiveType::String) => DataType::Utf8,
         Type::Primitive(PrimitiveType::Timestamptz) => DataType::Timestamp(TimeUnit::Microsecond, Some("UTC".into())),
+        Type::Primitive(PrimitiveType::Date) => DataType::Date32,
         Type::Primitive(PrimitiveType::Decimal { precision, scale }) => DataType::Decimal128(
             u8::try_from(*precision).map_err(|_| unsupported())?,
             i8::try_from(*scale).map_err(|_| unsupported())?,
@@ -246,6 +248,7 @@ fn field_json_schema(field: &Field) -> Result<Value, ParquetCodecError> {
             json!({"type": "integer", "format": field.metadata().get(EPOCH_UNIT_KEY).map_or("int64", String::as_str)})
         }
         DataType::Timestamp(TimeUnit::Microsecond, Some(_)) => json!({"type": "string", "format": "date-time"}),
+        DataType::Date32 => json!({"type": "string", "format": "date"}),
         DataType::Decimal128(precision, scale) => {
             json!({"type": "string", "format": format!("decimal({precision},{scale})")})
         }

@@ -13,6 +13,7 @@ const COLUMN_TYPES = {
   "decimal (exact)": { type: "string", format: "decimal" },
   "floating point": { type: "number" },
   "timestamp": { type: "string", format: "date-time" },
+  "date": { type: "string", format: "date" },
   "boolean": { type: "boolean" },
   "epoch seconds": { type: "integer", format: "epoch-s" },
   "epoch milliseconds": { type: "integer", format: "epoch-ms" },

@@ -9,7 +9,7 @@ const MAX_EXAMPLE_LENGTH = 4096;
 const EXAMPLE_CHARACTERS = [..."abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ1234567890-_.:/@+ !#$%&'()*,;<=>?[]^{|}~\"\\éαя中"];
 /** @type {Record<string, string>} */
 const EXAMPLE_BY_FORMAT = {
-  "date-time": "2025-01-01T00:00:00Z", "epoch-s": "1735689600", "epoch-ms": "1735689600e3", "epoch-us": "1735689600e6", "epoch-ns": "1735689600e9",
+  "date": "2025-01-01", "date-time": "2025-01-01T00:00:00Z", "epoch-s": "1735689600", "epoch-ms": "1735689600e3", "epoch-us": "1735689600e6", "epoch-ns": "1735689600e9",
 };
 /** @type {(text: string) => unknown} */
 const rawNumber = /** @type {any} */ (JSON).rawJSON;

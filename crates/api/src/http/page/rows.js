@@ -1,7 +1,7 @@
 // Client-side validation for the schema editor, following docs/reference/column-types.md. Errors include the column path.
 
 const SCALAR_FORMATS = {
-  boolean: /^$/, integer: /^(int32|int64|epoch-(s|ms|us|ns))$/, number: /^(float|double)$/, string: /^(date-time|decimal\(\d+,\d+\))$/,
+  boolean: /^$/, integer: /^(int32|int64|epoch-(s|ms|us|ns))$/, number: /^(float|double)$/, string: /^(date|date-time|decimal\(\d+,\d+\))$/,
 };
 const COMMON_KEYWORDS = ["type", "title", "description"];
 /** Keywords that restrict values without affecting their type. The broker checks their arguments. */

@@ -37,7 +37,9 @@ fn compiles_scalar_types() {
     assert_canonical(json!({"type": "number", "format": "double"}), r#"{"type":"number","format":"double"}"#);
     assert_canonical(json!({"type": "number", "format": "float"}), r#"{"type":"number","format":"float"}"#);
     assert_canonical(json!({"type": "string"}), r#"{"type":"string"}"#);
-    for (word, format) in [("string", "date-time"), ("string", "decimal(38,9)"), ("integer", "epoch-ns")] {
+    for (word, format) in
+        [("string", "date-time"), ("string", "date"), ("string", "decimal(38,9)"), ("integer", "epoch-ns")]
+    {
         let spec = json!({"type": word, "format": format});
         assert_canonical(spec.clone(), &spec.to_string());
     }
@@ -133,7 +135,6 @@ fn rejects_unknown_types_and_formats() {
         ("string", "decimal(0,0)"),
         ("string", "decimal(2,3)"),
         ("integer", "epoch"),
-        ("string", "date"),
         ("string", "time"),
         ("string", "byte"),
         ("string", "binary"),

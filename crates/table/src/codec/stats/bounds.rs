@@ -82,7 +82,7 @@ impl ColumnBounds {
     pub(crate) fn for_type(data_type: &DataType) -> Self {
         let kind = match data_type {
             DataType::Boolean => ColumnBoundType::Bool,
-            DataType::Int32 => ColumnBoundType::Int,
+            DataType::Int32 | DataType::Date32 => ColumnBoundType::Int,
             DataType::Int64 | DataType::Timestamp(TimeUnit::Microsecond, _) => ColumnBoundType::Long,
             DataType::Decimal128(..) => ColumnBoundType::Decimal,
             DataType::Float32 => ColumnBoundType::Float,

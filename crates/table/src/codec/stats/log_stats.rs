@@ -11,7 +11,7 @@ use crate::{ColumnStats, DataFile};
 pub enum StatisticValue {
     /// Bound of a boolean column.
     Bool(bool),
-    /// Bound of a 32-bit integer column.
+    /// Bound of a 32-bit integer column, or of a date column in days since the Unix epoch.
     Int32(i32),
     /// Bound of a 64-bit integer column.
     Int64(i64),
@@ -60,7 +60,7 @@ impl StatisticValue {
     fn from_bytes(data_type: &DataType, bytes: &[u8]) -> Option<Self> {
         Some(match data_type {
             DataType::Boolean => Self::Bool(*bytes.first()? != 0),
-            DataType::Int32 => Self::Int32(i32::from_le_bytes(bytes.try_into().ok()?)),
+            DataType::Int32 | DataType::Date32 => Self::Int32(i32::from_le_bytes(bytes.try_into().ok()?)),
             DataType::Int64 => Self::Int64(i64::from_le_bytes(bytes.try_into().ok()?)),
             DataType::Float32 => Self::Float32(f32::from_le_bytes(bytes.try_into().ok()?)),
             DataType::Float64 => Self::Float64(f64::from_le_bytes(bytes.try_into().ok()?)),
@@ -89,6 +89,7 @@ pub(crate) fn is_prunable(data_type: &DataType) -> bool {
         data_type,
         DataType::Boolean
             | DataType::Int32
+            | DataType::Date32
             | DataType::Int64
             | DataType::Float32
             | DataType::Float64

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use arrow::array::{
-    Array, ArrayRef, AsArray as _, BooleanArray, Decimal128Array, Float32Array, Float64Array, Int32Array, Int64Array,
-    RecordBatch, StringArray, StructArray, TimestampMicrosecondArray,
+    Array, ArrayRef, AsArray as _, BooleanArray, Date32Array, Decimal128Array, Float32Array, Float64Array, Int32Array,
+    Int64Array, RecordBatch, StringArray, StructArray, TimestampMicrosecondArray,
 };
 use arrow::buffer::NullBuffer;
 use arrow::compute::{cast, concat_batches};
 use arrow::datatypes::{
-    DataType, Decimal128Type, Field, Fields, Float32Type, Float64Type, Int32Type, Int64Type, Schema as ArrowSchema,
-    TimeUnit, TimestampMicrosecondType,
+    DataType, Date32Type, Decimal128Type, Field, Fields, Float32Type, Float64Type, Int32Type, Int64Type,
+    Schema as ArrowSchema, TimeUnit, TimestampMicrosecondType,
 };
 use bytes::Bytes;
 use parquet::arrow::ArrowWriter;
@@ -131,6 +131,10 @@ fn scalar_array(data_type: &DataType, values: impl Iterator<Item = Option<Statis
             Some(StatisticValue::Int32(value)) => Some(value),
             _ => None,
         }))),
+        DataType::Date32 => Arc::new(Date32Array::from_iter(values.map(|value| match value {
+            Some(StatisticValue::Int32(value)) => Some(value),
+            _ => None,
+        }))),
         DataType::Float32 => Arc::new(Float32Array::from_iter(values.map(|value| match value {
             Some(StatisticValue::Float32(value)) => Some(value),
             _ => None,
@@ -231,6 +235,7 @@ fn scalar_at(array: &ArrayRef, row: usize) -> Option<StatisticValue> {
     Some(match array.data_type() {
         DataType::Boolean => StatisticValue::Bool(array.as_boolean().value(row)),
         DataType::Int32 => StatisticValue::Int32(array.as_primitive::<Int32Type>().value(row)),
+        DataType::Date32 => StatisticValue::Int32(array.as_primitive::<Date32Type>().value(row)),
         DataType::Int64 => StatisticValue::Int64(array.as_primitive::<Int64Type>().value(row)),
         DataType::Float32 => StatisticValue::Float32(array.as_primitive::<Float32Type>().value(row)),
         DataType::Float64 => StatisticValue::Float64(array.as_primitive::<Float64Type>().value(row)),
