@@ -68,7 +68,7 @@ class DateTests(ColumnCase):
         for value in "2025-02-29", "2025-3-4", "2025-03-04T00:00:00Z", "0000-01-01", 20250304:
             (reply,) = await self.broker.publish("d", json.dumps({"day": value}))
             self.assertRegex(reply["detail"], "column day .*date")
-            for condition in value, {"gte": value}:
+            for condition in str(value), {"gte": value}:
                 self.assertIn(b"expected a date", self.api.read("d", where=json.dumps({"day": condition})).body)
         self.assertEqual(self.entries("d"), [])
 

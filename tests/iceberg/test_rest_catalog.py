@@ -10,7 +10,7 @@ from pathlib import Path
 
 import duckdb
 from pyiceberg.catalog.rest import RestCatalog
-from pyiceberg.exceptions import ForbiddenError, NoSuchNamespaceError, NoSuchTableError, ServiceUnavailableError, UnauthorizedError
+from pyiceberg.exceptions import ForbiddenError, NoSuchNamespaceError, ServiceUnavailableError, UnauthorizedError
 
 from harness.lake import with_iceberg
 from support import s3
@@ -79,7 +79,7 @@ class LocalCatalog(CatalogCase):
             self.run_command(broker, "retire", "t", "--yes")
             self.assertEqual(ids(catalog, "streams", "t"), list(range(6)))
 
-    async def test_a_migrated_stream_has_one_table_per_log(self):
+    async def test_a_migrated_stream_also_has_one_table_per_log(self):
         with LakeBroker(lake="") as broker:
             await broker.publish(0, 3)
             self.run_command(broker, *log_ending_commands(broker)["migrate"])
@@ -87,15 +87,13 @@ class LocalCatalog(CatalogCase):
             self.assertEqual(ids(catalog, "logs", "t-v2"), [])
             await broker.publish(3, 2)
             self.run_command(broker, "flush", "t")
-            self.assertEqual(catalog.list_tables("streams"), [])
+            self.assertEqual(catalog.list_tables("streams"), [("streams", "t")])
             self.assertEqual(catalog.list_tables("logs"), [("logs", "t-v1"), ("logs", "t-v2")])
-            self.assertRaisesRegex(NoSuchTableError, '"t-v1" to "t-v2" in the namespace "logs"', catalog.load_table, "streams.t")
-            self.assertEqual([catalog.table_exists(name) for name in ("streams.t", "logs.t", "logs.t-v3")], [False] * 3)
+            self.assertEqual([catalog.table_exists(name) for name in ("streams.t", "logs.t", "logs.t-v3")], [True, False, False])
             self.assertEqual((ids(catalog, "logs", "t-v1"), ids(catalog, "logs", "t-v2")), ([0, 1, 2], [3, 4]))
             db = attach(with_iceberg("httpfs"), broker)
             query = 'SELECT count(*) FROM (FROM broker.logs."t-v1" UNION ALL BY NAME FROM broker.logs."t-v2")'
             self.assertEqual(db.sql(query).fetchall(), [(5,)])
-            self.assertRaises(duckdb.Error, db.execute, "FROM broker.streams.t")
 
     async def test_a_lost_table_is_an_error_and_not_empty(self):
         with LakeBroker(lake="maintain = false") as broker:

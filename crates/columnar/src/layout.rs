@@ -4,10 +4,11 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use arrow::datatypes::{DataType, Field, FieldRef, Fields, SchemaRef, TimeUnit};
+use arrow::datatypes::{DataType, Field, Fields, SchemaRef, TimeUnit};
 use streamcast_proto::{Column, ColumnDataType, Schema};
 
 use super::error::ColumnarError;
+use super::field_ids::{assign_field_ids, field_id, renumber};
 
 /// Name of the first column of every file, which holds the row's offset.
 pub const OFFSET_COLUMN: &str = "litelink_offset";
@@ -38,12 +39,10 @@ const MAX_SLOT_BYTES: u64 = 64 << 20;
 /// metadata and every Parquet row group repeat them.
 const MAX_PATH_BYTES: usize = 4 << 20;
 
-/// Arrow field metadata key from which Parquet writers take a field's id.
-const FIELD_ID_KEY: &str = "PARQUET:field_id";
-
 /// The physical columns of a log: the offset, the declared columns and the timestamp, with Iceberg field ids.
 ///
-/// All fields of a struct are numbered before their children, so the top-level columns have ids 1 to n.
+/// By default all fields of a struct are numbered before their children, from 1. A log after a migration continues the
+/// ids of the earlier logs instead; see [`TableLayout::with_field_ids`].
 #[derive(Debug, Clone)]
 pub struct TableLayout {
     schema: Arc<Schema>,
@@ -138,8 +137,52 @@ impl TableLayout {
 
     /// Returns the Iceberg field id of the top-level column at `index`.
     #[must_use]
-    pub fn field_id(index: usize) -> i32 {
-        index as i32 + 1
+    pub fn field_id(&self, index: usize) -> i32 {
+        field_id(self.arrow.field(index)).unwrap_or_default()
+    }
+
+    /// Returns the dotted Iceberg path and the id of every field, each before its children.
+    #[must_use]
+    pub fn field_paths(&self) -> Vec<(String, i32)> {
+        let mut paths = Vec::new();
+        renumber(self.arrow.fields(), "", &mut |path, id| {
+            paths.push((path.to_owned(), id));
+            id
+        });
+        paths
+    }
+
+    /// Returns the ids of [`TableLayout::field_paths`].
+    #[must_use]
+    pub fn field_ids(&self) -> Vec<i32> {
+        self.field_paths().into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// Gives the fields the `ids`, in the order of [`TableLayout::field_paths`]. An empty list changes nothing.
+    ///
+    /// # Errors
+    /// [`ColumnarError::InvalidLayout`] unless each field gets a positive id of its own.
+    pub fn with_field_ids(self, ids: &[i32]) -> Result<Self, ColumnarError> {
+        if ids.is_empty() {
+            return Ok(self);
+        }
+        let mut count = 0;
+        let fields = renumber(self.arrow.fields(), "", &mut |_, _| {
+            count += 1;
+            ids.get(count - 1).copied().unwrap_or_default()
+        });
+        if ids.len() != count || ids.iter().filter(|id| **id > 0).collect::<HashSet<_>>().len() != count {
+            return Err(ColumnarError::InvalidLayout(format!("expected {count} distinct positive field ids")));
+        }
+        Ok(Self { arrow: Arc::new(arrow::datatypes::Schema::new(fields)), ..self })
+    }
+
+    /// Returns the layout that reads this log's files with the types that their columns have in `latest`.
+    ///
+    /// # Errors
+    /// As for [`TableLayout::new`].
+    pub fn with_types_of(&self, latest: &Schema) -> Result<Self, ColumnarError> {
+        Self::new(&self.schema.with_types_of(latest))?.with_field_ids(&self.field_ids())
     }
 
     /// Resolves the column names in `sort_by` to column indices.
@@ -166,10 +209,11 @@ impl TableLayout {
     }
 }
 
-/// Two layouts are equal if their columns have the same names, order, types, nullability and encodings.
+/// Two layouts are equal if their columns have the same names, order, types, nullability and encodings. Field ids
+/// may differ.
 impl PartialEq for TableLayout {
     fn eq(&self, other: &Self) -> bool {
-        self.arrow == other.arrow
+        self.application_fields() == other.application_fields()
     }
 }
 
@@ -289,47 +333,4 @@ fn data_type(kind: &ColumnDataType) -> DataType {
         }
         ColumnDataType::List(items) => DataType::List(Arc::new(element_field("item", &items.kind, items.nullable))),
     }
-}
-
-/// Assigns consecutive field ids to `fields`, then to their children.
-fn assign_field_ids(fields: &Fields, last_id: &mut i32) -> Fields {
-    let first = *last_id + 1;
-    *last_id += fields.len() as i32;
-    fields
-        .iter()
-        .zip(first..)
-        .map(|(field, id)| with_field_id(field, assign_nested_field_ids(field.data_type(), last_id), id))
-        .collect()
-}
-
-fn assign_nested_field_ids(parent_type: &DataType, last_id: &mut i32) -> DataType {
-    match parent_type {
-        DataType::Struct(fields) => DataType::Struct(assign_field_ids(fields, last_id)),
-        DataType::List(item) => {
-            *last_id += 1;
-            let id = *last_id;
-            DataType::List(with_field_id(item, assign_nested_field_ids(item.data_type(), last_id), id))
-        }
-        DataType::Map(entries, sorted) => match entries.data_type() {
-            DataType::Struct(fields) => {
-                let entries =
-                    entries.as_ref().clone().with_data_type(DataType::Struct(assign_field_ids(fields, last_id)));
-                DataType::Map(Arc::new(entries), *sorted)
-            }
-            _ => parent_type.clone(),
-        },
-        other => other.clone(),
-    }
-}
-
-fn with_field_id(field: &FieldRef, data_type: DataType, id: i32) -> FieldRef {
-    let mut metadata = field.metadata().clone();
-    metadata.insert(FIELD_ID_KEY.to_owned(), id.to_string());
-    Arc::new(field.as_ref().clone().with_data_type(data_type).with_metadata(metadata))
-}
-
-/// Returns the Iceberg field id stored in an Arrow field's metadata.
-#[must_use]
-pub fn field_id(field: &Field) -> Option<i32> {
-    field.metadata().get(FIELD_ID_KEY)?.parse().ok()
 }

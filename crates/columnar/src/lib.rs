@@ -14,6 +14,7 @@
 
 pub mod conform;
 mod error;
+mod field_ids;
 mod import;
 mod ipc_encoder;
 mod json;
@@ -21,6 +22,7 @@ mod layout;
 mod panic_guard;
 
 pub use error::ColumnarError;
+pub use field_ids::field_id;
 pub use import::batches::{BulkLoadRowBatch, IngestChunkError, SourceBatches};
 pub use import::convert::{cast_exact, find_nans, parse_integer};
 pub use import::error::{InputFileError, abbreviate};
@@ -36,7 +38,6 @@ pub use ipc_encoder::{
 pub use json::batch_builder::RecordBatchBuilder;
 pub use json::printer::ColumnJsonPrinter;
 pub use layout::{
-    ENCODING_KEY, EPOCH_UNIT_KEY, MAX_TABLE_NESTING, OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout, UTC_ZONE, field_id,
-    find_field,
+    ENCODING_KEY, EPOCH_UNIT_KEY, MAX_TABLE_NESTING, OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout, UTC_ZONE, find_field,
 };
 pub use panic_guard::{catch_decode_panic, is_catching_decode_panics};

@@ -95,7 +95,7 @@ pub use lifecycle::{
     reconcile_with_catalog, register_unserved_stream, retire_stream, set_retention,
 };
 pub use maintenance::{
-    FlushOutcome, MaintenanceError, MaintenanceRuntimeSettings, MaintenanceSettings, ReplicationBarrier,
+    FlushOutcome, MaintenanceError, MaintenanceRuntimeSettings, MaintenanceSettings, ReplicationBarrier, StreamLogs,
     StreamMaintenanceParams, TableMaintenanceService, UnflushedStream, external_table_prefix,
 };
 pub use metadata::{

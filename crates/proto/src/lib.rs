@@ -84,7 +84,7 @@ pub use row::node::{BigInteger, JsonNode, JsonObjectIter, JsonValueView};
 pub use s3_uri::{InvalidS3Location, check_bucket_name, check_object_key, is_s3_uri, split_s3_uri};
 pub use schema::{
     BinaryTextEncoding, Column, ColumnDataType, ListOrMapElementType, MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING,
-    OrderedColumns, Schema, SchemaError, copy_binary_encodings, is_constraint_keyword, schema_warnings,
+    OrderedColumns, Schema, SchemaError, schema_warnings,
 };
 pub use stream::holes::{EmptyOffsetRange, RowErasureRecord};
 pub use stream::key::{InvalidStreamKey, resolve_stream_key};

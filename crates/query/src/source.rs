@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use streamcast_columnar::{ColumnarError, TableLayout};
 use streamcast_proto::Schema;
 use streamcast_store::ObjectStoreClient;
 use streamcast_table::DataFile;
@@ -60,10 +61,19 @@ pub struct StreamSnapshot {
 pub struct LogSnapshot {
     /// Schema with which the rows were written.
     pub schema: Arc<Schema>,
+    /// Field ids of the files, as for [`TableLayout::with_field_ids`]; empty for the default ones.
+    pub field_ids: Vec<i32>,
     /// Parquet files, local or in a bucket, with disjoint offset ranges. `columns` and `split_offsets` may be empty.
     pub files: Vec<DataFile>,
     /// Rows that are in none of `files`.
     pub unsealed: Option<UnsealedRows>,
+}
+
+impl LogSnapshot {
+    /// Returns the columns of the log's files.
+    pub(crate) fn layout(&self) -> Result<TableLayout, ColumnarError> {
+        TableLayout::new(&self.schema)?.with_field_ids(&self.field_ids)
+    }
 }
 
 /// The rows of a log that are not in a Parquet file yet.

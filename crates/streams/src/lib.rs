@@ -99,3 +99,4 @@ pub use registry::store::{
     StoredIdempotentResponse, check_registry, read_declaration, read_declarations, sync_declaration,
 };
 pub use registry::validate::{StreamChangeRequest, revision_etag};
+pub use streamcast_lake::StreamLogs;

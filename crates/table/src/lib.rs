@@ -10,6 +10,7 @@
 //! | Load CSV, NDJSON, Parquet and Arrow files | [`BulkLoadFileReader`], [`IngestWriter`], [`infer_schema`] |
 //! | Parse and write the stream metadata | [`StreamMetadata`], [`OffsetHolesFile`] |
 //! | Commit files and expire snapshots | [`IcebergTable`] |
+//! | Present all logs of a stream as one table | [`StreamTable`] |
 //!
 //! The Parquet and bulk load APIs block. The table API is async and needs a Tokio runtime.
 //!
@@ -55,6 +56,7 @@ mod iceberg_table;
 mod ingest;
 mod metadata;
 mod owner;
+mod stream_table;
 
 pub use codec::{
     FileNameFormat, JsonToParquetWriter, LogColumnStats, LogStatistics, ParquetCodecError, ParquetRow,
@@ -72,9 +74,11 @@ pub use iceberg_table::{
 pub use ingest::{
     BulkLoadFileReader, BulkLoadPrefetcher, IngestError, IngestWriter, InputFile, infer_schema, infer_text_schema,
 };
+pub use metadata::field_ids::{stored_field_ids, system_schema_of_table};
 pub use metadata::holes::OffsetHolesFile;
 pub use metadata::model::{
     ExpiredLogAwaitingDeletion, FinishedLogMetadata, LiveLogMetadata, PendingRetentionDeletion, RetiredStreamMetadata,
     StreamMetadata, log_number, system_schema,
 };
 pub use owner::{GroupLeadership, OwnerFencingToken};
+pub use stream_table::{ConvertedLog, StreamTable, StreamTableMetadata, remove_outdated_copies};

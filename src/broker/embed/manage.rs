@@ -34,7 +34,7 @@ impl StreamHandle {
     /// Changes the schema, and the sort order unless `sort_by` is `None`. Returns whether anything changed.
     ///
     /// # Errors
-    /// [`StreamError::Operation`] if the schema is invalid, changes the type of a column, or lacks one that the key or
+    /// [`StreamError::Operation`] if the schema is invalid, narrows the type of a column, or lacks one that the key or
     /// the validator uses. It also fails if it drops a recently added column and changes something else.
     pub async fn migrate(&self, schema: serde_json::Value, sort_by: Option<Vec<String>>) -> Result<bool, StreamError> {
         let migrate = move |service: &Arc<StreamService>, stream: StreamRef<'_>| {

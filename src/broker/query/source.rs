@@ -46,7 +46,8 @@ impl StreamSource for DataRootSource {
             reader: Arc::new(UnsealedPages { stream: stream.to_owned(), rows: Arc::new(unsealed) }),
         });
         let schema = Arc::clone(&live_log.schema);
-        let convert = |LogReadSnapshot { schema, files }, unsealed| LogSnapshot { schema, files, unsealed };
+        let convert =
+            |LogReadSnapshot { schema, field_ids, files }, unsealed| LogSnapshot { schema, field_ids, files, unsealed };
         let logs = finished_logs.into_iter().map(|log| convert(log, None)).chain([convert(live_log, unsealed)]);
         let (erased, store) = (holes.to_vec(), self.store.clone());
         Ok(StreamSnapshot { schema, offsets, erased, logs: logs.collect(), store, guard: Some(Box::new(lease)) })

@@ -13,7 +13,7 @@ use crate::cli::print::pluralize;
 /// Change a stream's schema or sort order
 ///
 /// Closes the current log and starts a new one with its own table. Columns may be added, dropped, reordered or change
-/// nullability, but never change type. Offsets and publisher marks carry over. The stream's clients are closed with
+/// nullability, and their types may widen. Offsets and publisher marks carry over. The stream's clients are closed with
 /// code 1001 and reconnect. Safe to rerun after a crash.
 ///
 /// If the new schema rejects rows that were valid, the command says which, and asks. Without a terminal it then goes

@@ -1,8 +1,7 @@
 //! A read-only Iceberg REST catalog (docs/reference/http-api.md, "Iceberg REST catalog").
 //!
-//! The namespace `streams` has a table for each stream with a single log. A migrated stream has one table per log, so it
-//! appears only in the namespace `logs`, as `<stream>-v1`, `<stream>-v2` and so on. Clients read the files with their own
-//! storage credentials.
+//! The namespace `streams` has a table with all rows of each stream. The logs of a migrated stream are also in the
+//! namespace `logs`, as `<stream>-v1`, `<stream>-v2` and so on. Clients read the files with their own storage credentials.
 
 use std::sync::Arc;
 
@@ -12,7 +11,7 @@ use axum::http::{HeaderValue, Method, Response, StatusCode, Uri};
 use serde_json::{Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::percent_decode;
-use streamcast_streams::{DurableStream, ErrorKind, LogTableMetadata, RequestError, StreamService};
+use streamcast_streams::{DurableStream, ErrorKind, LogTableMetadata, RequestError, StreamLogs, StreamService};
 
 use super::auth::caller::AuthenticatedHttpCaller;
 use super::batches::response::{authorize, status_of};
@@ -99,14 +98,14 @@ impl CatalogRequest<'_> {
     async fn list_tables(&self, namespace: &str) -> Result<Value, RequestError> {
         let mut streams = self.service.list();
         streams.retain(|stream| self.caller.allows(AuthAction::DataRead, AuthResource::Stream(&stream.served.name)));
-        let streams = self.service.log_numbers(streams).await?;
+        let streams = self.service.stream_logs(streams).await?;
         let tables = streams.iter().flat_map(|(stream, logs)| tables_of(namespace, stream, logs));
         let identifiers: Vec<Value> = tables.map(|(name, _)| json!({"namespace": [namespace], "name": name})).collect();
         Ok(json!({"identifiers": identifiers}))
     }
 
-    /// Resolves a table name to its stream and log number, after checking the caller's grant.
-    async fn find_log(&self, namespace: &str, table: &str) -> Result<(Arc<DurableStream>, u64), RequestError> {
+    /// Resolves a table name to its stream and, in the namespace `logs`, its log number, after checking the caller's grant.
+    async fn find_log(&self, namespace: &str, table: &str) -> Result<(Arc<DurableStream>, Option<u64>), RequestError> {
         let missing = || no_such_table(namespace, table);
         let name = match namespace {
             LOGS_NAMESPACE => table.rsplit_once("-v").ok_or_else(missing)?.0,
@@ -119,8 +118,8 @@ impl CatalogRequest<'_> {
             Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::Unavailable) => return Err(error),
             _ => return Err(missing()),
         };
-        let (_, logs) = self.service.log_numbers(vec![Arc::clone(&stream)]).await?.pop().ok_or_else(missing)?;
-        match (tables_of(namespace, name, &logs).into_iter().find(|(known, _)| known == table), &logs[..]) {
+        let (_, logs) = self.service.stream_logs(vec![Arc::clone(&stream)]).await?.pop().ok_or_else(missing)?;
+        match (tables_of(namespace, name, &logs).into_iter().find(|(known, _)| known == table), &logs.numbers[..]) {
             (Some((_, number)), _) => Ok((stream, number)),
             (None, [first, .., last]) if namespace == STREAMS_NAMESPACE => Err(RequestError::new(
                 ErrorKind::NotFound,
@@ -135,13 +134,12 @@ impl CatalogRequest<'_> {
     }
 }
 
-/// Returns the name and log number of each table that a stream with the logs `numbers` has in `namespace`. Once
-/// retention has dropped all earlier logs, the last one is in both namespaces.
-fn tables_of(namespace: &str, stream: &str, numbers: &[u64]) -> Vec<(String, u64)> {
-    match (namespace, numbers) {
-        (STREAMS_NAMESPACE, [only]) => vec![(stream.to_owned(), *only)],
+/// Returns the name and log number of each table that a stream has in `namespace`.
+fn tables_of(namespace: &str, stream: &str, logs: &StreamLogs) -> Vec<(String, Option<u64>)> {
+    match (namespace, &logs.numbers[..]) {
+        (STREAMS_NAMESPACE, _) if logs.has_stream_table => vec![(stream.to_owned(), None)],
         (STREAMS_NAMESPACE, _) | (_, [1]) => Vec::new(),
-        _ => numbers.iter().map(|number| (format!("{stream}-v{number}"), *number)).collect(),
+        (_, numbers) => numbers.iter().map(|number| (format!("{stream}-v{number}"), Some(*number))).collect(),
     }
 }
 

@@ -17,7 +17,8 @@ use super::number_text::NumberText;
 use super::options::IngestOptions;
 use super::time::{TimeConverter, epoch_unit, unit_name};
 use crate::conform;
-use crate::layout::{TableLayout, field_id};
+use crate::field_ids::field_id;
+use crate::layout::TableLayout;
 
 const NAN_WARNING: &str = "has NaN, which was loaded as null";
 const ROUNDING_WARNING: &str = "has numbers that were rounded to its floating-point type";

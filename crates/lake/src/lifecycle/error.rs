@@ -92,11 +92,14 @@ pub enum LifecycleError {
         /// Reason why the key is invalid.
         source: streamcast_proto::InvalidStreamKey,
     },
-    /// Error: a migration would change the type of a column that an earlier log has.
+    /// Error: a migration would give a column a type that does not hold every value of its type in an earlier log.
     #[error("column {column:?} of stream {stream:?} has type {before} in log {log:?} and cannot become {after}")]
     #[diagnostic(
         code(column_type_change),
-        help("Readers combine all logs of a stream, so a column keeps its type. Use another column name.")
+        help(
+            "A type can only widen: int32 to int64, float to double, or a decimal to one with at least as many digits \
+              on each side of the point. Otherwise use another column name."
+        )
     )]
     TypeChange {
         /// Name of the stream.

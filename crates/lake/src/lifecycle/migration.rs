@@ -35,14 +35,10 @@ pub fn check_migration(
     schema: &Schema,
     sort_by: Option<&[String]>,
 ) -> Result<(), LifecycleError> {
-    let begins_log = match MetadataStore::read_local(root, stream)? {
-        Some(current) => migration_plan::plan_migration(&current.metadata, schema, sort_by, 0)?.is_some(),
-        None => true,
-    };
-    if begins_log {
-        TableLayout::for_new_log(schema)?;
+    match MetadataStore::read_local(root, stream)? {
+        Some(current) => migration_plan::plan_migration(&current.metadata, schema, sort_by, 0).map(drop),
+        None => Ok(TableLayout::for_new_log(schema).map(drop)?),
     }
-    Ok(())
 }
 
 /// Starts a new log with `schema`, sorted by `sort_by` (`None` keeps the sort order). Does nothing if both are
@@ -68,7 +64,6 @@ pub async fn migrate_stream(
         let live = current.metadata.live_log;
         return Ok(MigrationOutcome { log: live.name, start_offset: live.start_offset, changed: false });
     };
-    TableLayout::for_new_log(schema)?;
     let live = current.metadata.live_log.clone();
     let finished = finish_log::finish_live_log(context, &record, &current.metadata).await?;
     let manifest = finish_log::manifest_with(&metadata_store, &current, finished.statistics.clone()).await?;

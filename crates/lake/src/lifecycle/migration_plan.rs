@@ -1,10 +1,9 @@
 //! Validates a schema migration and plans the new log. No I/O.
 
-use std::collections::HashMap;
-
 use serde_json::Value;
-use streamcast_proto::{Schema, is_constraint_keyword, json, resolve_stream_key};
-use streamcast_table::{LiveLogMetadata, StreamMetadata, system_schema};
+use streamcast_columnar::TableLayout;
+use streamcast_proto::{Schema, SchemaError, json, resolve_stream_key};
+use streamcast_table::{LiveLogMetadata, StreamMetadata};
 
 use super::error::LifecycleError;
 use crate::MetadataError;
@@ -20,7 +19,7 @@ pub(crate) struct MigrationPlan {
 /// `None` if nothing changes.
 ///
 /// # Errors
-/// Fails if the stream is retired, a column would change its type, a key column would be dropped, or a
+/// Fails if the stream is retired, a column would lose values of its type, a key column would be dropped, or a
 /// sort column is invalid.
 pub(crate) fn plan_migration(
     metadata: &StreamMetadata,
@@ -42,7 +41,7 @@ pub(crate) fn plan_migration(
     if metadata.retirement.is_some() {
         return Err(LifecycleError::Retired { stream });
     }
-    check_types(metadata, &requested)?;
+    check_types(metadata, schema)?;
     if let Err(source) = resolve_stream_key(&metadata.key, Some(schema)) {
         return Err(LifecycleError::InvalidKey { stream, source });
     }
@@ -55,29 +54,33 @@ pub(crate) fn plan_migration(
         start_offset: start,
         start_ts: None,
         schema: requested,
-        system_schema: system_schema(),
+        system_schema: metadata.next_system_schema(&TableLayout::for_new_log(schema)?),
         sort_by: Some(sort_by),
     };
     Ok(Some(MigrationPlan { live_log }))
 }
 
-/// Rejects a type change of any column that exists in any log. Readers union the logs by case-insensitive column name.
-fn check_types(metadata: &StreamMetadata, requested: &Value) -> Result<(), LifecycleError> {
-    let Some(columns) = requested["properties"].as_object() else { return Ok(()) };
-    let columns: HashMap<_, _> = columns.iter().map(|(name, column)| (name.to_ascii_lowercase(), column)).collect();
-    for (log, schema) in metadata.schemas() {
-        for (name, property) in schema["properties"].as_object().into_iter().flatten() {
-            let Some(new) = columns.get(&name.to_ascii_lowercase()) else { continue };
-            // Compare the column types as text: JSON value equality ignores key order, but field order is part of an
-            // object type.
-            let (before, after) = (base_type(property).to_string(), base_type(new).to_string());
-            if before != after {
+/// Rejects a column whose type does not hold every value of its type in an earlier log. Readers union the logs by
+/// case-insensitive column name.
+fn check_types(metadata: &StreamMetadata, requested: &Schema) -> Result<(), LifecycleError> {
+    let stream = &metadata.stream;
+    let invalid =
+        |error: SchemaError| LifecycleError::InvalidSchema { stream: stream.clone(), reason: error.to_string() };
+    for (log, document) in metadata.schemas() {
+        let stored = Schema::compile_types(document).map_err(invalid)?;
+        let with_dates = Schema::compile_types_with_dates(document).map_err(invalid)?;
+        for (old, old_with_dates) in stored.columns().iter().zip(with_dates.columns()) {
+            let Some(new) = requested.successor_of(&old.name) else { continue };
+            // The column of a schemaless log holds whole rows, so it is not continued by a string of the same name.
+            let is_widened = stored.is_any_object() == requested.is_any_object()
+                && (old.kind.widens_to(&new.kind) || old_with_dates.kind.widens_to(&new.kind));
+            if !is_widened {
                 return Err(LifecycleError::TypeChange {
-                    stream: metadata.stream.clone(),
-                    column: name.clone(),
+                    stream: stream.clone(),
+                    column: old.name.clone(),
                     log: log.to_owned(),
-                    before,
-                    after,
+                    before: if stored.is_any_object() { "JSON object".to_owned() } else { old.kind.definition() },
+                    after: new.kind.definition(),
                 });
             }
         }
@@ -85,46 +88,12 @@ fn check_types(metadata: &StreamMetadata, requested: &Value) -> Result<(), Lifec
     Ok(())
 }
 
-/// Returns a column's type without its nullability, binary encoding and constraints, all of which a migration may change.
-fn base_type(property: &Value) -> Value {
-    let mut base = property.clone();
-    strip_changeable_keywords(&mut base);
-    if let Some(Value::Array(names)) = base.get("type")
-        && let Some(name) = names.iter().find(|name| *name != "null")
-    {
-        base["type"] = name.clone();
-    }
-    base
-}
-
-/// Removes constraints, and replaces every `contentEncoding` value with a constant, so binary columns compare equal but
-/// still differ from strings.
-fn strip_changeable_keywords(schema: &mut Value) {
-    match schema {
-        Value::Object(entries) => {
-            entries.retain(|key, _| !is_constraint_keyword(key));
-            for (key, value) in entries {
-                if let ("properties", Value::Object(fields)) = (key.as_str(), &mut *value) {
-                    // A field may be named like a keyword.
-                    fields.values_mut().for_each(strip_changeable_keywords);
-                } else if key == "contentEncoding" && value.is_string() {
-                    *value = "bytes".into();
-                } else {
-                    strip_changeable_keywords(value);
-                }
-            }
-        }
-        Value::Array(items) => items.iter_mut().for_each(strip_changeable_keywords),
-        _ => {}
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
-    use streamcast_table::RetiredStreamMetadata;
+    use streamcast_table::{RetiredStreamMetadata, system_schema};
 
     fn schema(properties: Value) -> Schema {
         let required: Vec<&String> = properties
@@ -188,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn column_types_cannot_change() {
+    fn column_types_cannot_narrow() {
         let mut now = metadata_with(json!({"id": {"type": "integer"}, "old": {"type": "string"}}));
         let narrower = schema(json!({"id": {"type": "integer", "format": "int32"}}));
         let error = plan_migration(&now, &narrower, None, 7).expect_err("refused").to_string();

@@ -1,7 +1,7 @@
 //! Retires and revives streams.
 
 use streamcast_sys::{failpoint, now_us};
-use streamcast_table::{IcebergTable, LiveLogMetadata, RetiredStreamMetadata, StreamMetadata, system_schema};
+use streamcast_table::{IcebergTable, LiveLogMetadata, RetiredStreamMetadata, StreamMetadata};
 
 use super::context::{DataRootStorageHandles, StreamLifecycleDependencies};
 use super::delete::check_stream_directory_owner;
@@ -112,7 +112,7 @@ pub(crate) fn revived_metadata(
         start_offset: retirement.end_offset,
         start_ts: None,
         schema: old.schema.clone(),
-        system_schema: system_schema(),
+        system_schema: old.successor_system_schema(),
         sort_by: Some(retirement.sort_by.unwrap_or_default()),
     };
     next.sealed_logs.push(old.seal(retirement.end_offset, retirement.start_ts, retirement.end_ts));

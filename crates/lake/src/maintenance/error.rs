@@ -44,6 +44,16 @@ pub enum MaintenanceError {
         /// The change that conflicts with the read.
         reason: &'static str,
     },
+    /// Error: the table of a migrated stream is requested before its earlier files have the current column types.
+    #[error("the earlier files of stream {stream:?} are being converted to its current column types")]
+    #[diagnostic(
+        code(conversion_pending),
+        help("Load the table again later, or read the tables in the namespace `logs`.")
+    )]
+    ConversionPending {
+        /// Name of the stream.
+        stream: String,
+    },
     /// Error: acknowledged rows are in neither the journal nor any cataloged file.
     #[error("stream {stream:?} has no rows from offset {from} to {to} in the journal or in lake.db")]
     #[diagnostic(

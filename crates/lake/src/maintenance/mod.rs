@@ -21,13 +21,14 @@ pub(crate) mod service;
 pub(crate) mod settings;
 pub(crate) mod shutdown;
 pub(crate) mod stream_state;
+mod stream_table;
 pub(crate) mod tasks;
 
 pub(crate) use consistency::newer_files::find_newer_file;
 pub use error::MaintenanceError;
 pub use failure_domain::external_table_prefix;
 pub use replication::ReplicationBarrier;
-pub use service::{FlushOutcome, TableMaintenanceService};
+pub use service::{FlushOutcome, StreamLogs, TableMaintenanceService};
 pub use settings::{MaintenanceRuntimeSettings, MaintenanceSettings};
 pub use shutdown::UnflushedStream;
 pub use stream_state::StreamMaintenanceParams;

@@ -6,9 +6,8 @@
 use std::cell::LazyCell;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use serde_json::Value;
 use streamcast_columnar::TableLayout;
-use streamcast_proto::{ColumnHistory, DiagnosticDisplayExt as _, Schema, copy_binary_encodings, json};
+use streamcast_proto::{ColumnHistory, DiagnosticDisplayExt as _, Schema};
 use streamcast_store::ObjectStoreClient;
 use streamcast_table::{DataFile, FinishedLogMetadata, IcebergTable, ParquetCodecError, StoredLayout as _, TableError};
 use tokio::runtime::Handle;
@@ -26,12 +25,11 @@ pub(crate) struct ReplayHistory(Mutex<Option<Arc<[Arc<ReplayableLog>]>>>);
 /// A finished log that replays can read.
 pub(crate) struct ReplayableLog {
     pub metadata: FinishedLogMetadata,
-    /// The log's schema with each column's latest binary encoding. Clients decode all rows with the schema in the
-    /// greeting, so a value in an earlier encoding would silently decode to other bytes.
-    schema: Value,
     /// Set if a later migration changed the case of a column's name. Filters, keys and clients know only the new one.
     pub renames: Option<Arc<ColumnHistory>>,
-    layout: OnceLock<Result<TableLayout, ParquetCodecError>>,
+    /// The log's columns with their latest types and binary encodings. Clients decode all rows with the schema in the
+    /// greeting, and keys are compared as text, so a value must have one spelling in all logs.
+    layout: Result<TableLayout, ParquetCodecError>,
     /// Files listed from the table, in offset order.
     listed: OnceLock<Vec<Arc<ParquetFileEntry>>>,
 }
@@ -96,24 +94,16 @@ impl ReplayHistory {
 
 impl ReplayableLog {
     fn new(metadata: FinishedLogMetadata, live: &Schema, history: &Arc<ColumnHistory>) -> Self {
-        // A canonical schema is valid JSON.
-        let latest: Value = json::deserialize(history.all_columns().unwrap_or(live).canonical()).unwrap_or_default();
-        let mut schema = metadata.schema.clone();
-        let mut renames = None;
-        for (name, column) in schema.get_mut("properties").and_then(Value::as_object_mut).into_iter().flatten() {
-            let current_name = history.current_name(name);
-            if current_name.is_some() {
-                renames = Some(Arc::clone(history));
-            }
-            copy_binary_encodings(&latest["properties"][current_name.unwrap_or(name)], column);
-        }
-        Self { metadata, schema, renames, layout: OnceLock::new(), listed: OnceLock::new() }
+        let mut names = metadata.schema["properties"].as_object().into_iter().flatten();
+        let renames = names.any(|(name, _)| history.current_name(name).is_some()).then(|| Arc::clone(history));
+        let stored = TableLayout::from_stream_metadata(&metadata.schema, &metadata.system_schema);
+        let layout = stored.and_then(|stored| Ok(stored.with_types_of(history.all_columns().unwrap_or(live))?));
+        Self { metadata, renames, layout, listed: OnceLock::new() }
     }
 
     /// Returns the layout with which the log's files are read.
     pub(crate) fn layout(&self) -> Result<&TableLayout, String> {
-        let build = || TableLayout::from_stream_metadata(&self.schema, &self.metadata.system_schema);
-        self.layout.get_or_init(build).as_ref().map_err(|error| error.coded().to_string())
+        self.layout.as_ref().map_err(|error| error.coded().to_string())
     }
 
     /// Lists the log's files from its table. Blocks the calling thread while the runtime of `handle` reads the table.

@@ -3,6 +3,8 @@
 mod background;
 mod log_tables;
 
+pub use log_tables::StreamLogs;
+
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;

@@ -15,6 +15,7 @@ use streamcast_store::join_uri;
 use streamcast_sys::{SharedStreamState, is_missing_or_empty};
 use streamcast_table::{
     IcebergTable, OwnerFencingToken, ParquetWriteOptions, StoredLayout as _, TableSpec, UNKNOWN_TIMESTAMPS,
+    stored_field_ids,
 };
 use tokio::task::JoinHandle;
 
@@ -93,6 +94,10 @@ pub(crate) struct StreamMaintenanceState {
     pub awaited_flush_task: Mutex<Option<JoinHandle<()>>>,
     /// Lock that serializes compaction, purging, retention and eviction of the stream's Parquet files.
     pub rewrite_lock: tokio::sync::Mutex<()>,
+    /// Lock held while the files of the stream's table in the REST catalog are written or removed.
+    pub stream_table_lock: tokio::sync::Mutex<()>,
+    /// Whether a reader waits for converted copies of the files of finished logs.
+    pub conversion_due: AtomicBool,
     /// Cached Iceberg table, locked during commits. `None` until opened and after an error.
     pub table: tokio::sync::Mutex<Option<IcebergTable>>,
     /// Offset below which an Iceberg commit may have been attempted. Files below it may be in the table even if the
@@ -187,7 +192,9 @@ impl StreamMaintenanceState {
         let first_offset = metadata.as_ref().map_or(stream.start_offset, |current| current.metadata.first_offset());
         let finished_logs = metadata.iter().flat_map(|current| &current.metadata.sealed_logs);
         let untimed_end = finished_logs.filter(|log| !log.has_timestamps()).map(|log| log.end_offset).max();
-        let layout = TableLayout::new(stream.schema)?;
+        let log = metadata.as_ref().and_then(|current| current.metadata.logs().rfind(|log| log.name == *log_name));
+        let field_ids = log.map(|log| stored_field_ids(&log.system_schema)).unwrap_or_default();
+        let layout = TableLayout::new(stream.schema)?.with_field_ids(&field_ids)?;
         layout.sort_indices(&record.sort_by)?;
         Ok(Self {
             id: record.id,
@@ -218,6 +225,8 @@ impl StreamMaintenanceState {
             awaited_flush_lock: Arc::default(),
             awaited_flush_task: Mutex::default(),
             rewrite_lock: tokio::sync::Mutex::new(()),
+            stream_table_lock: tokio::sync::Mutex::new(()),
+            conversion_due: AtomicBool::new(false),
             table: tokio::sync::Mutex::new(None),
             commit_attempted_end: AtomicI64::new(view.sealed_end),
             unverified_end: AtomicI64::new(unverified_end),

@@ -26,6 +26,7 @@ use super::gc::{cleanup, eviction, finished_tables};
 use super::pipeline::{metadata_sync, publisher_sync, publishing, sealing};
 use super::scheduler::idle_interval;
 use super::stream_state::StreamMaintenanceState;
+use super::stream_table;
 use crate::boxed::boxed;
 
 /// Bounds of the retry delay, which doubles with each consecutive failure.
@@ -193,6 +194,9 @@ pub(crate) fn start_purging(
             }
             stream.measure_files(&context.catalog);
             publisher_sync::sync_if_changed(&context, &stream).await?;
+            if stream_table::continue_conversion(&context, &stream).await? {
+                stream.record_activity();
+            }
             completed
         }
     })

@@ -164,6 +164,9 @@ async fn ensure_async(
                 "stream has rows but no metadata; creating new metadata without retention, retirement or earlier logs"
             );
         }
+        if stream.log != stream.name {
+            super::table_field_ids::adopt_field_ids(&mut metadata.live_log, options.bucket.as_deref()).await?;
+        }
         if let Some(directory) = metadata.external_directory() {
             directory.parent().map_or(Ok(()), |prefix| check_sibling_directories(root, prefix))?;
         }

@@ -19,6 +19,7 @@ pub(crate) mod remove;
 pub(crate) mod staleness;
 pub(crate) mod store;
 pub(crate) mod stream_directory;
+mod table_field_ids;
 pub(crate) mod uri;
 
 pub use backend::MetadataBackend;

@@ -9,7 +9,10 @@ use std::sync::Arc;
 
 use streamcast_proto::{JournalStreamMetadata, Schema};
 use streamcast_store::local_uri;
-use streamcast_table::{DataFile, FinishedLogMetadata, IcebergTable, StreamMetadata, first_missing_offsets};
+use streamcast_table::{
+    DataFile, FinishedLogMetadata, IcebergTable, LiveLogMetadata, StreamMetadata, first_missing_offsets,
+    stored_field_ids,
+};
 
 use super::lease::ReadLease;
 use super::tail::UnsealedRowReader;
@@ -43,6 +46,8 @@ pub struct StreamReadSnapshot {
 pub struct LogReadSnapshot {
     /// Schema with which the rows were written.
     pub schema: Arc<Schema>,
+    /// Field ids of the files, as for `TableLayout::with_field_ids`.
+    pub field_ids: Vec<i32>,
     /// The files in offset order. A URI names the local copy if there is one. Column statistics may be absent.
     pub files: Vec<DataFile>,
 }
@@ -102,21 +107,21 @@ impl TableMaintenanceService {
         max_copy_bytes: usize,
     ) -> Result<Option<StreamReadSnapshot>, MaintenanceError> {
         let (context, stream, live) = (self.context(), &metadata.stream, &metadata.live_log);
-        let log_snapshot = |schema, files: Vec<DataFile>, start_offset| {
+        let log_snapshot = |log: &LiveLogMetadata, files: Vec<DataFile>| {
             let invalid = |reason| LifecycleError::InvalidSchema { stream: stream.clone(), reason };
-            let schema = Schema::compile(schema, true).map_err(|error| invalid(error.to_string()));
-            let files = files.into_iter().filter(|file| file.end > start_offset).collect();
+            let schema = Schema::compile(&log.schema, true).map_err(|error| invalid(error.to_string()));
+            let files = files.into_iter().filter(|file| file.end > log.start_offset).collect();
+            let field_ids = stored_field_ids(&log.system_schema);
             schema
-                .map(|schema| LogReadSnapshot { schema: Arc::new(schema), files })
+                .map(|schema| LogReadSnapshot { schema: Arc::new(schema), field_ids, files })
                 .map_err(MaintenanceError::finished_log)
         };
         let mut finished_logs = Vec::new();
         for log in &metadata.sealed_logs {
-            finished_logs.push(log_snapshot(&log.schema, self.finished_files(metadata, log)?, log.start_offset)?);
+            finished_logs.push(log_snapshot(&log.as_live(), self.finished_files(metadata, log)?)?);
         }
         let view = self.view_of(metadata, &live.name);
-        let mut live_log =
-            log_snapshot(&live.schema, view.as_deref().map(data_files).unwrap_or_default(), live.start_offset)?;
+        let mut live_log = log_snapshot(live, view.as_deref().map(data_files).unwrap_or_default())?;
         let sealed_end = view.map_or(i64::MIN, |view| view.sealed_end).max(live.start_offset);
         let unsealed = context.read_journal(|reader| {
             reader.in_snapshot(|| {

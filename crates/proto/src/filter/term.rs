@@ -162,7 +162,7 @@ fn equal_texts(value: &JsonValue, kind: Option<&ColumnDataType>) -> Result<Vec<B
             let micros = whole_units(text, 1_000)?.filter(|micros| TIMESTAMP_RANGE_MICROS.contains(micros));
             Vec::from_iter(micros.map(timestamp_text))
         }
-        (Some(ColumnDataType::Date), _) => vec![quoted(operand::date(value)?)],
+        (Some(ColumnDataType::Date), JsonValue::String(_)) => vec![quoted(operand::date(value)?)],
         (Some(ColumnDataType::EpochTime(unit)), JsonValue::String(text)) => {
             let units = whole_units(text, operand::unit_nanos(*unit))?;
             units.map_or_else(Vec::new, |units| number_texts(&JsonValue::Int(units)))

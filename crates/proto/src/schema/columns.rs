@@ -203,7 +203,7 @@ impl Schema {
         self.canonical() == ANY_OBJECT_SCHEMA
     }
 
-    /// Returns whether the schema has [constraints](crate::is_constraint_keyword), which only
+    /// Returns whether the schema has constraints, which only
     /// [`PublishFrameParser`](crate::PublishFrameParser) checks.
     #[must_use]
     pub fn has_constraints(&self) -> bool {

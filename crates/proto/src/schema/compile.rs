@@ -25,6 +25,11 @@ pub const MAX_SCHEMA_NESTING: usize = 100;
 
 pub(super) const ONE_TYPE_REQUIRED: &str = "needs one \"type\", alone or together with \"null\" in an array";
 
+/// The keywords of a date column, and of a string column that holds only dates. Quotes within JSON strings are escaped,
+/// so in a schema's compact text these match only keywords.
+const DATE_FORMAT: &str = r#""format":"date""#;
+const DATE_TEXT_FORMAT: &str = r#""textFormat":"date""#;
+
 /// Name of the timestamp column that the broker adds to every stored row.
 pub(crate) const TIMESTAMP_COLUMN: &str = "streamcast_ts";
 /// Name of the offset column that the broker adds to every stored row.
@@ -140,8 +145,7 @@ impl Schema {
             own.columns == other.columns
                 && matches!((document(other), document(own)), (Ok(other), Ok(own)) if has_fewer_constraints(&other, &own))
         };
-        // Quotes within the strings of a canonical schema are escaped, so this replaces only keywords.
-        let dates_as_text = || self.canonical.replace(r#""format":"date""#, r#""textFormat":"date""#);
+        let dates_as_text = || self.canonical.replace(DATE_FORMAT, DATE_TEXT_FORMAT);
         self.canonical != other.canonical
             && (is_narrower(self) || Schema::compile_text(&dates_as_text(), true).is_ok_and(|own| is_narrower(&own)))
     }
@@ -180,6 +184,15 @@ impl Schema {
         SchemaCompiler { names: ColumnNameRules::Any, strict: false }.schema(document)
     }
 
+    /// Like [`Schema::compile_types`] for a canonical schema, but strings that are constrained to dates become dates.
+    ///
+    /// # Errors
+    /// As [`Schema::compile_types`].
+    pub fn compile_types_with_dates(canonical: &Value) -> Result<Schema, SchemaError> {
+        let text = canonical.to_string().replace(DATE_TEXT_FORMAT, DATE_FORMAT);
+        Schema::compile_types(&json::deserialize(&text).map_err(|error| SchemaError::NotJson(error.to_string()))?)
+    }
+
     /// Builds a schema from `(name, kind, nullable)` tuples, without any checks. Names must be unique.
     pub(crate) fn from_columns(parts: Vec<(String, ColumnDataType, bool)>) -> Schema {
         let columns = OrderedColumns::new(parts);
@@ -204,16 +217,6 @@ pub fn schema_warnings(document: &Value) -> Vec<String> {
         return Vec::new();
     }
     normalize(document, true).map(|normalized| normalized.warnings).unwrap_or_default()
-}
-
-/// Sets each `contentEncoding` in the JSON schema `to` to the one at the same path in `from`, if there is one.
-pub fn copy_binary_encodings(from: &Value, to: &mut Value) {
-    for (key, value) in to.as_object_mut().into_iter().flatten() {
-        match &from[key] {
-            encoding @ Value::String(_) if key == "contentEncoding" => value.clone_from(encoding),
-            nested => copy_binary_encodings(nested, value),
-        }
-    }
 }
 
 /// Rejects a schema whose canonical text is too long.
@@ -520,6 +523,16 @@ fn parse_byte_width(format: &str) -> Option<u32> {
         return None;
     }
     digits.parse::<i32>().ok()?.try_into().ok()
+}
+
+impl ColumnDataType {
+    /// Returns the canonical JSON Schema of a non-nullable column of this type.
+    #[must_use]
+    pub fn definition(&self) -> String {
+        let mut text = Vec::new();
+        push_element(&mut text, self, false);
+        String::from_utf8_lossy(&text).into_owned()
+    }
 }
 
 /// Appends the canonical JSON Schema of an object with the given columns: `{"type":…,"properties":{…},"required":[…]`.

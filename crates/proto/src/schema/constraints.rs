@@ -60,8 +60,7 @@ pub(super) static LIMIT_KEYWORDS: [LimitKeyword; 10] = [
 ];
 
 /// Returns whether a keyword of a canonical schema restricts values without affecting their type.
-#[must_use]
-pub fn is_constraint_keyword(keyword: &str) -> bool {
+pub(super) fn is_constraint_keyword(keyword: &str) -> bool {
     matches!(keyword, "enum" | "multipleOf" | "pattern" | "propertyNames" | "uniqueItems" | TEXT_FORMAT_KEYWORD)
         || LIMIT_KEYWORDS.iter().any(|limit| limit.name == keyword)
 }

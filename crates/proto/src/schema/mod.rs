@@ -13,11 +13,9 @@ mod pattern;
 #[cfg(test)]
 mod tests;
 mod text_format;
+mod widening;
 
 pub use binary::BinaryTextEncoding;
 pub use columns::{Column, ColumnDataType, ListOrMapElementType, OrderedColumns, Schema};
-pub use compile::{
-    MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING, SchemaError, copy_binary_encodings, schema_warnings,
-};
+pub use compile::{MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING, SchemaError, schema_warnings};
 pub(crate) use compile::{OFFSET_COLUMN, TIMESTAMP_COLUMN};
-pub use constraints::is_constraint_keyword;

@@ -6,10 +6,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use streamcast_proto::{Schema, copy_binary_encodings};
+use streamcast_proto::Schema;
 use streamcast_store::ObjectStoreClient;
 use streamcast_table::{
     DataFile, IcebergTable, LiveLogMetadata, StreamMetadata, first_missing_offsets, first_offset_outside,
+    stored_field_ids,
 };
 
 use super::metadata::{MetadataDirectory, PublishedReadError, invalid};
@@ -114,9 +115,7 @@ impl TableReader<'_> {
     ) -> Result<PublishedStream, PublishedReadError> {
         let live = &metadata.live_log;
         let compile = |log: &LiveLogMetadata| {
-            let mut schema = log.schema.clone();
-            copy_binary_encodings(&live.schema, &mut schema);
-            Schema::compile(&schema, true).map(Arc::new).map_err(|error| invalid(self.base, error))
+            Schema::compile(&log.schema, true).map(Arc::new).map_err(|error| invalid(self.base, error))
         };
         let retired_end = metadata.retirement.as_ref().map(|retirement| retirement.end_offset);
         let finished = metadata.sealed_logs.iter().map(|log| (log.as_live(), Some(log.end_offset)));
@@ -126,7 +125,8 @@ impl TableReader<'_> {
             let files = self.list_files(log, *end).await?;
             let end = end.or(files.last().map(|file| file.end)).unwrap_or(log.start_offset);
             expected.push((&log.name, log.start_offset..end));
-            logs.push(LogSnapshot { schema: compile(log)?, files, unsealed: None });
+            let field_ids = stored_field_ids(&log.system_schema);
+            logs.push(LogSnapshot { schema: compile(log)?, field_ids, files, unsealed: None });
         }
         let holes = directory.holes(metadata).await?;
         let erased: Vec<_> = holes.iter().map(|hole| hole.first..hole.end).collect();

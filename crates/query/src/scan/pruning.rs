@@ -125,8 +125,8 @@ struct UnitStatistics<'a> {
 
 impl UnitStatistics<'_> {
     fn column_stats(&self, unit: &ScanUnit, column: usize) -> Option<&ColumnStats> {
-        // The top-level columns have the field ids 1 to n.
-        let field_id = self.table.logs[unit.log].positions[column]? as i32 + 1;
+        let log = &self.table.logs[unit.log];
+        let field_id = log.layout.field_id(log.positions[column]?);
         self.table.data_file(unit)?.columns.iter().find(|stats| stats.field_id == field_id)
     }
 
@@ -148,7 +148,14 @@ impl UnitStatistics<'_> {
                 return number(unit.ts_us).filter(|_| unit.ts_us != UNKNOWN_TIMESTAMPS);
             }
             let stats = self.column_stats(unit, index)?;
-            decode_bound(if is_upper { stats.upper.as_ref() } else { stats.lower.as_ref() }?, field.data_type())
+            let bytes = if is_upper { stats.upper.as_ref() } else { stats.lower.as_ref() }?;
+            match self.table.logs[unit.log].field(index)?.data_type() {
+                // A migration may have widened these types since the file was written.
+                stored @ (DataType::Int32 | DataType::Float32 | DataType::Decimal128(..)) => {
+                    decode_bound(bytes, stored)?.cast_to(field.data_type()).ok()
+                }
+                _ => decode_bound(bytes, field.data_type()),
+            }
         };
         ScalarValue::iter_to_array(self.units.iter().map(|unit| bound(unit).unwrap_or_else(|| unknown.clone()))).ok()
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use streamcast_columnar::TableLayout;
-use streamcast_proto::{Schema, is_s3_uri};
+use streamcast_proto::is_s3_uri;
 use streamcast_store::ObjectStoreClient;
 use streamcast_sys::spawn_blocking;
 use streamcast_table::{DataFile, ParquetCodecError, ParquetRowReader, ParquetSource, RangeReader};
@@ -26,7 +26,7 @@ const PAGE_BYTES: usize = 256 << 10;
 /// Rows that remain to be read.
 enum Part {
     /// A file, and its reader once it is open.
-    File(Arc<Schema>, DataFile, Option<Box<ParquetRowReader>>),
+    File(TableLayout, DataFile, Option<Box<ParquetRowReader>>),
     Unsealed(UnsealedRows),
 }
 
@@ -44,10 +44,17 @@ impl StreamSnapshot {
         let visibility = RowVisibility::new(self.offsets.clone(), std::mem::take(&mut self.erased), max_ts_us);
         let mut parts = VecDeque::new();
         for log in std::mem::take(&mut self.logs) {
+            let layout = match log.layout().and_then(|stored| stored.with_types_of(&self.schema)) {
+                Ok(layout) => layout,
+                Err(error) => {
+                    let error = QueryError::Read { what: "the schema of a log".to_owned(), reason: error.to_string() };
+                    return stream::iter([Err(error)]).boxed();
+                }
+            };
             let files = log.files.into_iter().filter(|file| {
                 !visibility.clamp(&(file.start..file.end)).is_empty() && visibility.includes_stamp(file.ts_us.0)
             });
-            parts.extend(files.map(|file| Part::File(log.schema.clone(), file, None)));
+            parts.extend(files.map(|file| Part::File(layout.clone(), file, None)));
             parts.extend(log.unsealed.map(Part::Unsealed));
         }
         let reader = PageReader { parts, visibility: Arc::new(visibility), snapshot: self };
@@ -60,7 +67,7 @@ impl PageReader {
         let (page, rest) = match self.parts.pop_front() {
             None => return Ok(None),
             Some(Part::Unsealed(rows)) => self.read_unsealed(rows).await?,
-            Some(Part::File(schema, file, reader)) => self.read_file(schema, file, reader).await?,
+            Some(Part::File(layout, file, reader)) => self.read_file(layout, file, reader).await?,
         };
         if let Some(rest) = rest {
             self.parts.push_front(rest);
@@ -82,7 +89,7 @@ impl PageReader {
 
     async fn read_file(
         &mut self,
-        schema: Arc<Schema>,
+        layout: TableLayout,
         file: DataFile,
         reader: Option<Box<ParquetRowReader>>,
     ) -> Result<(RowPage, Option<Part>), QueryError> {
@@ -90,7 +97,7 @@ impl PageReader {
         let read = spawn_blocking(move || {
             let mut reader = match reader {
                 Some(reader) => reader,
-                None => Box::new(open(store, &schema, &file, visibility.clamp(&(file.start..file.end)))?),
+                None => Box::new(open(store, &layout, &file, visibility.clamp(&(file.start..file.end)))?),
             };
             let mut page = RowPage::default();
             while page.size_bytes() < PAGE_BYTES {
@@ -98,7 +105,7 @@ impl PageReader {
                 push_visible(&mut page, &visibility, (row.offset, row.ts_us, row.line));
                 reader.advance();
             }
-            Ok::<_, ParquetCodecError>((page, Some(Part::File(schema, file, Some(reader)))))
+            Ok::<_, ParquetCodecError>((page, Some(Part::File(layout, file, Some(reader)))))
         });
         let failed = |reason| QueryError::Read { what: uri.clone(), reason };
         read.await.map_err(|error| failed(error.to_string()))?.map_err(|error| failed(error.to_string()))
@@ -114,7 +121,7 @@ fn push_visible(page: &mut RowPage, visibility: &RowVisibility, (offset, ts_us, 
 /// Opens `file` to read `offsets`. Must be called on the blocking pool.
 fn open(
     store: ObjectStoreClient,
-    schema: &Schema,
+    layout: &TableLayout,
     file: &DataFile,
     offsets: Range<i64>,
 ) -> Result<ParquetRowReader, ParquetCodecError> {
@@ -124,7 +131,7 @@ fn open(
     } else {
         ParquetSource::from_path(Path::new(file.uri.trim_start_matches("file://")))?
     };
-    ParquetRowReader::open(source, &TableLayout::new(schema)?, offsets.start, offsets.end)?.expect_row_count(file.rows)
+    ParquetRowReader::open(source, layout, offsets.start, offsets.end)?.expect_row_count(file.rows)
 }
 
 struct ObjectRangeReader {

@@ -13,7 +13,6 @@ use datafusion::logical_expr::utils::conjunction;
 use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, TableType, ident, lit};
 use datafusion::physical_plan::ExecutionPlan;
 use streamcast_columnar::TableLayout;
-use streamcast_proto::Schema;
 use streamcast_table::{DataFile, UNKNOWN_TIMESTAMPS};
 
 use super::columns::{LogColumns, OFFSET_INDEX, UTC, table_schema};
@@ -127,10 +126,11 @@ impl StreamTable {
         request: &QueryRequest,
         files: Arc<FileCache>,
     ) -> Result<Self, QueryError> {
-        let layout = |schema: &Schema| TableLayout::new(schema).map_err(|error| QueryError::read(name, error));
-        let logs = snapshot.logs.iter().map(|log| Ok(LogColumns::new(layout(&log.schema)?, &snapshot.schema)));
+        let invalid = |error| QueryError::read(name, error);
+        let logs =
+            snapshot.logs.iter().map(|log| Ok(LogColumns::new(log.layout().map_err(invalid)?, &snapshot.schema)));
         let logs = logs.collect::<Result<Vec<_>, QueryError>>()?;
-        let schema = Arc::new(table_schema(&layout(&snapshot.schema)?, &logs));
+        let schema = Arc::new(table_schema(&TableLayout::new(&snapshot.schema).map_err(invalid)?, &logs));
         let end = snapshot.offsets.end.min(request.as_of_offset.map_or(i64::MAX, |offset| offset.saturating_add(1)));
         let erased = std::mem::take(&mut snapshot.erased);
         let visibility = RowVisibility::new(snapshot.offsets.start..end, erased, request.as_of_ts_us);

@@ -134,8 +134,10 @@ impl StreamSource for TestSource {
 
     async fn snapshot(&self, stream: &str) -> Result<StreamSnapshot, QueryError> {
         let TestStream { logs, unsealed, offsets, erased, .. } = self.0[stream].clone();
-        let mut logs: Vec<_> =
-            logs.into_iter().map(|(schema, files)| LogSnapshot { schema, files, unsealed: None }).collect();
+        let mut logs: Vec<_> = logs
+            .into_iter()
+            .map(|(schema, files)| LogSnapshot { schema, field_ids: Vec::new(), files, unsealed: None })
+            .collect();
         let live = logs.last_mut().unwrap();
         let first = unsealed.rows.keys().next().copied();
         live.unsealed = first.map(|first| UnsealedRows { offsets: first..offsets.end, reader: unsealed });

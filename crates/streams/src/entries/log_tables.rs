@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use streamcast_lake::StreamLogs;
 
 use super::error::RequestError;
 use super::service::{DurableStream, StreamService};
 
-/// The current Iceberg metadata of one log.
+/// The current Iceberg metadata of one log, or of all logs of a stream.
 #[derive(Debug, Clone)]
 pub struct LogTableMetadata {
     /// URI of the metadata file; `None` before the log's first commit.
@@ -17,20 +18,24 @@ pub struct LogTableMetadata {
 }
 
 impl StreamService {
-    /// Returns the name and the log numbers of each of `streams`.
-    pub async fn log_numbers(&self, streams: Vec<Arc<DurableStream>>) -> Result<Vec<(String, Vec<u64>)>, RequestError> {
+    /// Returns the name and the logs of each of `streams`.
+    pub async fn stream_logs(
+        &self,
+        streams: Vec<Arc<DurableStream>>,
+    ) -> Result<Vec<(String, StreamLogs)>, RequestError> {
         let manager = Arc::clone(&self.manager);
         let read = move |stream: Arc<DurableStream>| {
-            Ok((stream.served.name.clone(), manager.log_numbers(stream.journal_id, &stream.served.name)?))
+            Ok((stream.served.name.clone(), manager.stream_logs(stream.journal_id, &stream.served.name)?))
         };
         self.run_blocking(move || streams.into_iter().map(read).collect()).await
     }
 
-    /// Returns the table metadata of the log `number`, or `None` if the stream has no such log.
+    /// Returns the table metadata of the log `number`, or without a number that of all logs. Returns `None` if the
+    /// stream has no such table.
     pub async fn log_table(
         &self,
         stream: &DurableStream,
-        number: u64,
+        number: Option<u64>,
     ) -> Result<Option<LogTableMetadata>, RequestError> {
         let (manager, id, name) = (Arc::clone(&self.manager), stream.journal_id, stream.served.name.clone());
         let table = self.run_store_io(stream, move || manager.log_table(id, &name, number)).await;

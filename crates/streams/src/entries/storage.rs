@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use miette::Diagnostic;
-use streamcast_lake::MaintenanceError;
+use streamcast_lake::{MaintenanceError, StreamLogs};
 use streamcast_proto::{CompiledFilter, DiagnosticDisplayExt as _};
 use streamcast_session::ServedStream;
 
@@ -68,17 +68,24 @@ impl StreamManager {
     }
 
     /// The numbers of a stream's logs, ascending; the first log ever has number 1.
-    pub(super) fn log_numbers(&self, stream: u32, name: &str) -> Result<Vec<u64>, RequestError> {
-        self.lake().log_numbers(stream, name).map_err(|error| storage_failed(&error))
+    pub(super) fn stream_logs(&self, stream: u32, name: &str) -> Result<StreamLogs, RequestError> {
+        self.lake().stream_logs(stream, name).map_err(|error| storage_failed(&error))
     }
 
     pub(super) fn log_table(
         &self,
         stream: u32,
         name: &str,
-        number: u64,
+        number: Option<u64>,
     ) -> Result<Option<LogTableMetadata>, RequestError> {
-        let table = self.lake().log_table_metadata(stream, name, number).map_err(|error| storage_failed(&error))?;
+        let table = match number {
+            Some(number) => self.lake().log_table_metadata(stream, name, number),
+            None => self.lake().stream_table_metadata(stream, name),
+        };
+        let table = table.map_err(|error| match error {
+            MaintenanceError::ConversionPending { .. } => RequestError::unavailable(error.coded().to_string()),
+            _ => storage_failed(&error),
+        })?;
         Ok(table.map(|(location, json)| LogTableMetadata { location, json }))
     }
 }

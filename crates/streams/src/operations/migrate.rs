@@ -20,7 +20,7 @@ impl StreamService {
     /// Starts a new log with another schema or sort order. `stream_id` is as in [`StreamRef`].
     ///
     /// # Errors
-    /// Fails if the schema is invalid, changes a column's type, lacks a column that the key or the validator uses, or
+    /// Fails if the schema is invalid, narrows a column's type, lacks a column that the key or the validator uses, or
     /// was evidently derived from an outdated one.
     pub fn migrate(
         self: &Arc<Self>,

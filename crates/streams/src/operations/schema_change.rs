@@ -64,12 +64,16 @@ fn properties(schema: &Schema) -> Value {
     json::deserialize::<Value>(schema.canonical()).map(|mut document| document["properties"].take()).unwrap_or_default()
 }
 
-/// Whether `after` has a keyword, at any depth, that `before` lacks or gives another value. Types cannot change, so
-/// `type` differs only in nullability.
+/// Whether `after` has a keyword, at any depth, that `before` lacks or gives another value. Types only widen, so
+/// the keywords that declare them do not count.
 fn has_new_keywords(before: &Value, after: &Value) -> bool {
     let Value::Object(keywords) = after else { return before != after };
-    let is_type = |key: &str, value: &Value| key == "type" && !value.is_object();
-    keywords.iter().any(|(key, value)| !is_type(key, value) && has_new_keywords(&before[key], value))
+    keywords.iter().any(|(key, value)| match (key.as_str(), &before[key], value) {
+        // An object is the definition of a field that is named like a keyword.
+        ("type" | "format" | "required", _, _) if !value.is_object() => false,
+        ("enum", Value::Array(old), Value::Array(new)) => old.iter().any(|it| !it.is_null() && !new.contains(it)),
+        (_, old, _) => has_new_keywords(old, value),
+    })
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use streamcast_columnar::{
 use streamcast_proto::Schema;
 
 use super::error::ParquetCodecError;
+use crate::metadata::field_ids::stored_field_ids;
 
 /// Arrow schema metadata key that marks a schemaless stream, whose single column holds each row's JSON text.
 const ANY_OBJECT_KEY: &str = "streamcast.any_object";
@@ -103,7 +104,7 @@ impl StoredLayout for TableLayout {
             return Err(invalid_stored_schema(format!("the log has no timestamp column {TIMESTAMP_COLUMN:?}")));
         }
         let schema = Schema::compile(schema, true).map_err(|error| invalid_stored_schema(error.to_string()))?;
-        Ok(TableLayout::new(&schema)?)
+        Ok(TableLayout::new(&schema)?.with_field_ids(&stored_field_ids(system_schema))?)
     }
 }
 

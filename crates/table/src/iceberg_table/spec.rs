@@ -35,7 +35,7 @@ pub(crate) const METADATA_RETENTION_PROPERTIES: &[(&str, &str)] =
 pub struct TableSpec {
     /// Absolute URI of the table directory, not percent-encoded: `<published>/<log>`.
     pub location: String,
-    /// Iceberg schema, with each struct's fields numbered before their children, from 1. The first column must be
+    /// Iceberg schema, with the field ids of the Parquet files. The first column must be
     /// `litelink_offset` and the last `streamcast_ts`, both required longs.
     pub schema: Schema,
     /// Columns by which rows are sorted within each file.
@@ -81,17 +81,16 @@ impl TableSpec {
             self.all_properties(),
         );
         let mut builder = builder.map_err(format)?.assign_uuid(Uuid::new_v4());
+        // The builder renumbers the fields of its first schema, but the table needs the ids that the Parquet files have.
+        if builder.clone().build().map_err(format)?.metadata.current_schema().as_struct() != self.schema.as_struct() {
+            builder = builder.add_current_schema(self.schema.clone()).map_err(format)?;
+            builder = builder.remove_schemas(&[0]).map_err(format)?;
+        }
         if !self.sort_by.is_empty() {
             builder =
                 builder.add_sort_order(order).and_then(|builder| builder.set_default_sort_order(-1)).map_err(format)?;
         }
-        let metadata = builder.build().map_err(format)?.metadata;
-        // Iceberg's metadata builder reassigns field ids. Check that they still match the ids written into the Parquet
-        // files.
-        if metadata.current_schema().as_struct() != self.schema.as_struct() {
-            return Err(fail("field ids are not assigned level by level from 1".to_owned()));
-        }
-        Ok(metadata)
+        Ok(builder.build().map_err(format)?.metadata)
     }
 
     fn check_system_columns(&self) -> Result<(), &'static str> {

@@ -8,7 +8,7 @@ use streamcast_proto::{DiagnosticDisplayExt as _, EmptyOffsetRange, json};
 use streamcast_store::ObjectStoreClient;
 use streamcast_table::{
     FinishedLogMetadata, IcebergTable, LiveLogMetadata, LogStatistics, StoredLayout as _, StreamMetadata,
-    log_statistics, system_schema,
+    log_statistics, system_schema_of_table,
 };
 
 use super::hole_scan::unknown_holes;
@@ -59,7 +59,7 @@ pub(crate) async fn discover_later_logs(
             published,
             start_offset: end,
             start_ts: None,
-            system_schema: system_schema(),
+            system_schema: old.successor_system_schema(),
             ..old.clone()
         };
         metadata.live_log = match IcebergTable::open_strict(store, &next.table()).await? {
@@ -148,7 +148,7 @@ pub(crate) fn live_log_from_table(
         start_offset,
         start_ts: None,
         schema: json::deserialize(layout.schema().canonical()).map_err(invalid_schema)?,
-        system_schema: system_schema(),
+        system_schema: system_schema_of_table(&layout, table),
         sort_by: Some(table.sort_by().unwrap_or_else(|| table.sort_order())),
     })
 }

@@ -40,6 +40,7 @@ use crate::maintenance::pipeline::publishing::{check_owner, commit_options, open
 use crate::maintenance::pipeline::republish::open_table;
 use crate::maintenance::pipeline::sealing::{delete_failed_seals, view_metrics};
 use crate::maintenance::stream_state::StreamMaintenanceState;
+use crate::maintenance::stream_table::remove_copies_of_replaced_files;
 use crate::metadata::file_uri_to_path;
 
 /// Maximum number of failed purge attempts whose output files are kept. Each is about as large as the file being
@@ -90,6 +91,7 @@ pub(crate) async fn purge(
     }
     if through > stream.purged_through.load(Relaxed) {
         context.cursors.close(id);
+        remove_copies_of_replaced_files(context, stream).await?;
         let worker = Arc::clone(context);
         if !run_blocking(move || Ok(worker.catalog.truncate_wal()?)).await? {
             if should_log_blocker("reader", "lake.db") {

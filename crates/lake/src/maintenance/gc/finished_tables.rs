@@ -18,6 +18,7 @@ use crate::maintenance::erasure::finished_logs::open_finished_log;
 use crate::maintenance::erasure::purging::remove_emptied_files;
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::stream_state::StreamMaintenanceState;
+use crate::maintenance::stream_table::remove_copies_of_replaced_files;
 use crate::metadata::MetadataStore;
 
 /// Collects garbage in the stream's finished logs, including the last log of a retired stream. Errors are logged and
@@ -64,6 +65,7 @@ pub(crate) async fn collect_all(
             Err(error) => failed = Some(error),
         }
     }
+    remove_copies_of_replaced_files(context, stream).await?;
     failed.map_or(Ok(()), Err)
 }
 

@@ -25,6 +25,10 @@ pub(crate) async fn open_table(
     if slot.is_none() {
         let mut table = IcebergTable::open_for_write(&context.store, &stream.location, stream.owner.as_ref()).await?;
         startup_check::verify_writer(context, stream, table.as_ref()).await?;
+        if stream.log_name != stream.name && table.as_ref().is_some_and(|it| it.has_other_field_ids(&stream.layout)) {
+            let reason = "its field ids differ from those in the stream metadata".to_owned();
+            return Err(TableError::Corrupt { uri: stream.location.clone(), reason }.into());
+        }
         unpublish_lost_files(context, stream, table.as_mut()).await?;
         *slot = table;
     }

@@ -99,6 +99,12 @@ impl TableMaintenanceService {
                 if state.is_some() { (deadline, STEP_TIMEOUT) } else { (Instant::now(), TASK_GRACE) };
             running = self.block_on(shutdown::join_or_abort(running, deadline, abort_timeout));
         }
+        if let Some(state) = state.as_ref().filter(|state| state.stream_table_lock.try_lock().is_err()) {
+            // Wait for a request to the REST catalog, which may be writing into the stream's tables.
+            drop(
+                self.block_on(async { tokio::time::timeout_at(deadline.into(), state.stream_table_lock.lock()).await }),
+            );
+        }
         if let Some(state) = state.filter(|state| state.rewrite_lock.try_lock().is_err()) {
             // Wait for a running erasure search, which is not joined with the stream's tasks. It releases
             // `rewrite_lock` as soon as it sees that the stream is unregistered.

@@ -1,22 +1,63 @@
 //! Lists a stream's logs and reads their Iceberg metadata, for the REST catalog.
 
 use bytes::Bytes;
-use streamcast_table::{IcebergTable, TableError, log_number};
+use serde_json::Value;
+use streamcast_proto::json;
+use streamcast_table::{IcebergTable, StreamMetadata, StreamTable, TableError, log_number};
 
 use super::TableMaintenanceService;
 use crate::maintenance::error::MaintenanceError;
+use crate::maintenance::stream_table;
 use crate::metadata::{MetadataError, MetadataStore};
 
+/// The logs of a stream that retention has not dropped.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamLogs {
+    /// The logs' numbers, ascending. A stream's first log has number 1.
+    pub numbers: Vec<u64>,
+    /// Whether one table can have the rows of all logs.
+    pub has_stream_table: bool,
+}
+
 impl TableMaintenanceService {
-    /// Returns the numbers of the logs that retention has not dropped, ascending. A stream's first log has number 1.
+    /// Lists a stream's logs.
     ///
     /// # Errors
     /// Fails if the stream metadata cannot be read.
-    pub fn log_numbers(&self, journal_id: u32, stream: &str) -> Result<Vec<u64>, MaintenanceError> {
+    pub fn stream_logs(&self, journal_id: u32, stream: &str) -> Result<StreamLogs, MaintenanceError> {
         if self.context.stream(journal_id).is_some_and(|state| state.log_name == stream) {
-            return Ok(vec![1]);
+            return Ok(StreamLogs { numbers: vec![1], has_stream_table: true });
         }
-        Ok(self.log_locations(stream)?.into_iter().map(|(number, _)| number).collect())
+        let metadata = self.required_metadata(stream)?;
+        Ok(StreamLogs {
+            numbers: log_locations(&metadata).into_iter().map(|(number, _)| number).collect(),
+            has_stream_table: metadata.sealed_logs.is_empty() || StreamTable::plan(&metadata).is_some(),
+        })
+    }
+
+    /// Like [`Self::log_table_metadata`], for the table with the rows of all logs; `None` if there can be no such table.
+    /// Its UUID is the stream's id, because clients refuse to refresh a table whose UUID has changed.
+    ///
+    /// # Errors
+    /// As for [`Self::log_table_metadata`], or [`MaintenanceError::ConversionPending`].
+    pub fn stream_table_metadata(
+        &self,
+        journal_id: u32,
+        stream: &str,
+    ) -> Result<Option<(Option<String>, Bytes)>, MaintenanceError> {
+        let metadata = self.required_metadata(stream)?;
+        if let [(number, location)] = &log_locations(&metadata)[..] {
+            let Some((uri, json)) = self.log_table_metadata(journal_id, stream, *number)? else { return Ok(None) };
+            let corrupt =
+                |error: serde_json::Error| TableError::Corrupt { uri: location.clone(), reason: error.to_string() };
+            let mut document: Value = json::deserialize(&json).map_err(corrupt)?;
+            document["table-uuid"] = metadata.stream_id.into();
+            return Ok(Some((uri, document.to_string().into())));
+        }
+        let Some(table) = StreamTable::plan(&metadata) else { return Ok(None) };
+        let state = self.context.stream(journal_id);
+        let state = state.ok_or_else(|| MaintenanceError::StreamNotRegistered(stream.to_owned()))?;
+        self.block_on(stream_table::load(&self.context, &state, &table))
     }
 
     /// Returns the URI and JSON of the current Iceberg metadata of the log `number`, or `None` if there is no such log.
@@ -30,7 +71,9 @@ impl TableMaintenanceService {
         stream: &str,
         number: u64,
     ) -> Result<Option<(Option<String>, Bytes)>, MaintenanceError> {
-        let Some((_, location)) = self.log_locations(stream)?.into_iter().find(|log| log.0 == number) else {
+        let Some((_, location)) =
+            log_locations(&self.required_metadata(stream)?).into_iter().find(|log| log.0 == number)
+        else {
             return Ok(None);
         };
         // Checked first, so that a first commit during the read is not taken for a missing table.
@@ -45,13 +88,16 @@ impl TableMaintenanceService {
         }
     }
 
-    /// Returns the number and table URI of each log, oldest first.
-    fn log_locations(&self, stream: &str) -> Result<Vec<(u64, String)>, MaintenanceError> {
+    fn required_metadata(&self, stream: &str) -> Result<StreamMetadata, MaintenanceError> {
         let missing = || MetadataError::Missing { path: self.root().join(stream) };
         let current = MetadataStore::read_local(self.root(), stream).and_then(|current| current.ok_or_else(missing));
-        let metadata = current.map_err(MaintenanceError::metadata)?.metadata;
-        let finished = metadata.sealed_logs.iter().map(|log| (&log.name, log.table()));
-        let logs = finished.chain([(&metadata.live_log.name, metadata.live_log.table())]).zip(1..);
-        Ok(logs.map(|((name, table), position)| (log_number(stream, name).unwrap_or(position), table)).collect())
+        Ok(current.map_err(MaintenanceError::metadata)?.metadata)
     }
+}
+
+/// Returns the number and table URI of each log, oldest first.
+fn log_locations(metadata: &StreamMetadata) -> Vec<(u64, String)> {
+    let finished = metadata.sealed_logs.iter().map(|log| (&log.name, log.table()));
+    let logs = finished.chain([(&metadata.live_log.name, metadata.live_log.table())]).zip(1..);
+    logs.map(|((name, table), position)| (log_number(&metadata.stream, name).unwrap_or(position), table)).collect()
 }

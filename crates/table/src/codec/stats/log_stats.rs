@@ -117,7 +117,7 @@ pub fn log_statistics(
             nulls: 0,
             values: 0,
         };
-        let id = TableLayout::field_id(index);
+        let id = layout.field_id(index);
         files.iter().try_for_each(|file| column.add_file(file.columns.iter().find(|stats| stats.field_id == id)?))?;
         Some(column)
     });

@@ -159,7 +159,7 @@ fn assert_bounds((lower, upper): (CellValue, CellValue), (lowest, highest): (&Ce
 }
 
 fn field_id(layout: &TableLayout, name: &str) -> i32 {
-    TableLayout::field_id(layout.column_index(name).expect("a column"))
+    layout.field_id(layout.column_index(name).expect("a column"))
 }
 
 fn assert_file_stats(layout: &TableLayout, file: &DataFile, rows: &[ModelRow]) {

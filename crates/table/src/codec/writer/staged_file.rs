@@ -31,7 +31,8 @@ impl StagedParquetFile {
     }
 
     /// Returns the path of the Parquet file before it is renamed to its final name.
-    pub(crate) fn temp_path(&self) -> &Path {
+    #[must_use]
+    pub fn temp_path(&self) -> &Path {
         &self.temp_path
     }
 

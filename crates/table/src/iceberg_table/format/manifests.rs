@@ -192,7 +192,7 @@ pub(crate) fn live_file_count(manifest: &ManifestFile) -> u64 {
 }
 
 /// Returns the number of live rows in a manifest, if the manifest list records it.
-fn live_row_count(manifest: &ManifestFile) -> Option<u64> {
+pub(crate) fn live_row_count(manifest: &ManifestFile) -> Option<u64> {
     manifest.added_rows_count.zip(manifest.existing_rows_count).map(|(added, kept)| added.saturating_add(kept))
 }
 

@@ -7,6 +7,7 @@ use crate::iceberg_table::error::TableError;
 use crate::iceberg_table::format::{paths, version};
 use crate::iceberg_table::handle::IcebergTable;
 use crate::iceberg_table::properties::RETIRED;
+use crate::stream_table::STREAM_TABLE_DIRECTORY;
 use streamcast_store::{ObjectMetadata, ObjectStoreClient};
 
 /// Number of files per bulk delete.
@@ -14,7 +15,7 @@ const BATCH_FILES: usize = 1000;
 
 /// Paths besides `data/` that are removed when an Iceberg table is deleted. They include the WAL replica, which
 /// contains rows, and the lease files that the Python server keeps in the table directory.
-const NON_DATA_PATHS: [&str; 4] = ["metadata/", "_wal/", "_lease.json", "_lease.lock"];
+const NON_DATA_PATHS: [&str; 5] = ["metadata/", STREAM_TABLE_DIRECTORY, "_wal/", "_lease.json", "_lease.lock"];
 
 /// Totals of the files that a table deletion removed, or would remove in a dry run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

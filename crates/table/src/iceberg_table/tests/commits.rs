@@ -65,7 +65,6 @@ async fn invalid_specs_are_rejected() {
     for wrong in [
         with(fields[1..].to_vec()),
         with(fields[..3].to_vec()),
-        with(vec![fields[0].clone(), fields[2].clone(), fields[3].clone()]),
         TableSpec { sort_by: vec!["absent".to_owned()], ..good.clone() },
     ] {
         let created = IcebergTable::create(&ObjectStoreClient::default(), &wrong).await;

@@ -13,6 +13,7 @@ use crate::iceberg_table::error::TableError;
 use crate::iceberg_table::file_index::SnapshotDataFile;
 use crate::iceberg_table::format::manifests;
 use crate::iceberg_table::handle::IcebergTable;
+use crate::stream_table::STREAM_TABLE_DIRECTORY;
 
 impl IcebergTable {
     /// Replaces all files within `range` with `files`, which may have fewer rows, in one overwrite snapshot (a delete
@@ -43,7 +44,10 @@ impl IcebergTable {
         let mut needed: HashSet<String> = index.files.iter().map(|file| file.uri.to_string()).collect();
         needed.extend(index.manifests.iter().map(|manifest| manifest.manifest_path.clone()));
         needed.extend(list);
-        let is_superseded = |uri: &str| manifests::may_contain_row_values(uri) && !needed.contains(uri);
+        // A purge cleans this directory with `remove_outdated_copies`.
+        let derived = format!("{}/{STREAM_TABLE_DIRECTORY}", self.location);
+        let is_superseded =
+            |uri: &str| manifests::may_contain_row_values(uri) && !needed.contains(uri) && !uri.starts_with(&derived);
         let (listing, mut found) = (self.store.list(&self.location)?, Vec::new());
         listing.for_each(|object| found.extend(is_superseded(&object.uri).then_some(object.uri))).await?;
         Ok(found)
