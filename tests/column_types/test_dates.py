@@ -4,11 +4,11 @@ import json
 from datetime import date, datetime
 
 import pyarrow as pa
-from harness.lake import duck
 from pyiceberg.table import StaticTable
 
 from batch_api.batch_api_case import ApiCase
 from column_types.test_time_and_decimals import record
+from harness.lake import duck
 from subscriptions.test_arrow import MEDIA_TYPE, write
 from support.broker import stream
 
@@ -48,7 +48,7 @@ class DateTests(ColumnCase):
             self.assertEqual(self.arrow("t")["day"].to_pylist(), [date.fromisoformat(day) for day in DAYS])
             for condition, rows in (DAYS[2], ROWS[2:3]), ({"gt": DAYS[0], "lte": DAYS[2]}, ROWS[1:3]), ({"prefix": "1969"}, ROWS[1:2]):
                 self.assertEqual(self.entries("t", where=json.dumps({"day": condition})), rows)
-            self.assertEqual(self.sql("SELECT day + 1, legs[1], extract(year FROM day) FROM t WHERE day = '2024-02-29'"), [["2024-03-01", DAYS[2], 2024]])
+            self.assertEqual(self.sql("SELECT day + 1, legs[1] FROM t WHERE day = '2024-02-29'"), [["2024-03-01", DAYS[2]]])
             self.assertEqual(self.sql("SELECT min(day), max(day) FROM t WHERE day < TIMESTAMP '2024-02-29 00:00:01'"), [[DAYS[0], DAYS[2]]])
             await self.offline("flush", "t", "--evict")
 

@@ -78,7 +78,8 @@ class WideningTests(ColumnCase):
         self.migrate("t", record(venue=nullable({"type": "string"}), size=nullable(LONG), rate=DOUBLE))
         peer, greeting = await self.broker.attach("t")
         peer.close()
-        for filters, rows in ([], [(-7, OLD["rate"]), (2**40, 0.1)]), ([("size", "==", 2**40)], [(2**40, 0.1)]), ([("size", "<", 0)], [(-7, OLD["rate"])]):
+        old, new = (-7, OLD["rate"]), (2**40, 0.1)
+        for filters, rows in ([], [old, new]), ([("size", "==", 2**40)], [new]), ([("size", "<", 0)], [old]):
             found = await sc.Stream.scan(greeting["metadata_hint"], filters=filters).read_all()
             self.assertEqual([(row["size"], row["rate"]) for row in found.to_pylist()], rows)
 

@@ -8,18 +8,21 @@ from decimal import Decimal
 from pathlib import Path
 
 import pyarrow.parquet
+import streamcast as sc
 from pyiceberg.catalog.rest import RestCatalog
 from pyiceberg.exceptions import NoSuchTableError, ServiceUnavailableError
 
 from column_types.test_dates import DATE, TEXT_DATE
 from column_types.test_time_and_decimals import decimal, record
 from harness.lake import with_iceberg
-from iceberg.test_rest_catalog import CatalogCase, attach, endpoint
+from harness.server import Adapter, Server
+from iceberg.test_rest_catalog import CatalogCase, attach, endpoint, request
 from support import s3
 from support.batch_api_client import Api
 from support.lake_broker import EAGER, LakeBroker, until
 from support.lake_case import SharedBucketMixin, s3_env, s3_head
 from support.lake_commands import delete
+from support.settings import REFERENCE_ADAPTER
 from support.table_readers import connect
 
 TEXT, NOTE = {"type": "string"}, {"type": ["string", "null"]}
@@ -30,7 +33,7 @@ FLOAT, DOUBLE = {"type": "number", "format": "float"}, {"type": "number"}
 class StreamTableCase(CatalogCase):
     """Works on the stream `trades` of `self.broker`."""
 
-    storage: dict = {}
+    storage: dict | None = None
 
     def start(self, columns: dict | None, *options, **settings) -> None:
         self.broker = self.enterContext(LakeBroker(**{"lake": ""} | settings))
@@ -51,7 +54,7 @@ class StreamTableCase(CatalogCase):
         self.run_command(self.broker, "flush", "trades")
 
     def catalog(self) -> RestCatalog:
-        return RestCatalog("broker", uri=endpoint(self.broker), **self.storage)
+        return RestCatalog("broker", uri=endpoint(self.broker), **self.storage or {})
 
     def database(self):
         return with_iceberg("httpfs")
@@ -120,6 +123,19 @@ class LocalStreamTable(StreamTableCase):
             self.assert_rows(rows)
             self.assert_rows(rows[:1], f"price = {Decimal('1.25'):.{scale}f} AND day = '2025-01-02'")
 
+    def test_a_large_file_is_converted_in_the_background(self):
+        count = 2**20 + 1
+        self.start({"price": decimal(9, 2)})
+        self.broker.stop()
+        pyarrow.parquet.write_table(pyarrow.table({"price": pyarrow.repeat(Decimal("0.25"), count)}), self.broker.home / "rows.parquet")
+        self.run_command(self.broker, "ingest", "trades", self.broker.home / "rows.parquet")
+        self.broker.start()
+        self.migrate({"price": decimal(12, 4)})
+        self.assertRaisesRegex(ServiceUnavailableError, "conversion_pending", self.catalog().load_table, "streams.trades")
+        until(lambda: request(self.broker, "GET", "namespaces/streams/tables/trades")[0] == 200, "the file was not converted")
+        with closing(attach(self.database(), self.broker)) as db:
+            self.assertEqual(db.sql("SELECT count(*), sum(price) FROM broker.streams.trades").fetchall(), [(count, Decimal(count) / 4)])
+
     def test_a_purge_reaches_the_copies(self):
         self.start({"user": TEXT, "price": decimal(9, 2)}, lake="clean_every_s = 0.2, snapshot_retention_s = 1")
         self.store_rows({"user": "ann", "price": 1}, {"user": "bob", "price": 2})
@@ -142,7 +158,7 @@ class LocalStreamTable(StreamTableCase):
             self.catalog().load_table("streams.trades")
         until(lambda: len(list(directory.glob("data/*/*.parquet"))) <= 3, "the files were not compacted")
         self.broker.stop()
-        self.broker.config.write_text(self.broker.config.read_text().replace("snapshot_retention_s = 1", "maintain = false, snapshot_retention_s = 1"))
+        self.broker.config.write_text(self.broker.config.read_text().replace(EAGER, "maintain = false"))
         self.broker.start()
         self.assert_rows([(None, number) for number in range(7)])
         self.assertLess(len(list(directory.glob("_stream/metadata/*.json"))), 7)
@@ -177,6 +193,22 @@ class LocalStreamTable(StreamTableCase):
         self.broker.start()
         self.store_rows({"a.b": 3, "price": 3})
         self.assert_rows([(None, number, number) for number in (1, 2, 3)])
+
+    async def test_files_of_the_python_server_are_matched_by_name(self):
+        self.broker = self.enterContext(LakeBroker(lake=""))
+        reference, columns = Adapter(REFERENCE_ADAPTER), {"Size": INT, "dropped": TEXT, "symbol": TEXT}
+        server = Server(reference, self.broker.home / "python", {"streams": [{"name": "trades", "schema": record(**columns), "durable": True}]})
+        await server.start()
+        try:
+            async with sc.publish(f"ws://127.0.0.1:{server.port}/trades") as publisher:
+                await publisher.send({"Size": 1, "dropped": "x", "symbol": "A"})
+        finally:
+            await server.stop()
+        reference.call("publish", "--root", str(server.root), "--stream", "trades")
+        self.run_command(self.broker, "restore", "trades", "--published", f"file://{server.root}", "--yes")
+        self.migrate({"venue": NOTE, "symbol": TEXT, "size": LONG})
+        self.store_rows({"venue": "X", "symbol": "B", "size": 2})
+        self.assert_rows([(None, "A", 1), ("X", "B", 2)])
 
     def test_the_field_ids_outlive_the_stream_metadata(self):
         self.start({"id": LONG})

@@ -1,6 +1,6 @@
 //! Prepares the table that has all rows of a migrated stream, and removes its copies of replaced files.
 //!
-//! Files are converted only once a reader has asked for the table. Its request does a bounded part of the work, and the
+//! Files are converted only once a reader has asked for the table. Its request converts small files, and the
 //! stream's purge task does the rest.
 
 use std::sync::Arc;
@@ -24,7 +24,18 @@ use crate::metadata::{MetadataStore, file_uri_to_path};
 use crate::object_reader::object_source;
 
 /// Time after which a request or a maintenance pass starts no further conversion.
-const CONVERSION_TIME: Duration = Duration::from_secs(15);
+const CONVERSION_TIME: Duration = Duration::from_secs(10);
+
+/// Largest file that a request converts, so that it answers well within the HTTP timeout.
+const MAX_REQUEST_FILE_BYTES: u64 = 16 << 20;
+const MAX_REQUEST_FILE_ROWS: u64 = 1 << 20;
+
+/// The party that converts files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Converter {
+    Request,
+    Maintenance,
+}
 
 /// Returns the URI and JSON of the table's metadata, or `None` if the logs' tables do not fit `table`.
 ///
@@ -35,41 +46,55 @@ pub(super) async fn load(
     stream: &Arc<StreamMaintenanceState>,
     table: &StreamTable,
 ) -> Result<Option<(Option<String>, Bytes)>, MaintenanceError> {
-    let deadline = Instant::now() + CONVERSION_TIME;
     let pending = || MaintenanceError::ConversionPending { stream: stream.name.clone() };
-    let _guard =
-        tokio::time::timeout_at(deadline.into(), stream.stream_table_lock.lock()).await.map_err(|_| pending())?;
-    loop {
+    if stream.conversion_due.load(Relaxed) {
+        return Err(pending());
+    }
+    let _guard = tokio::time::timeout(CONVERSION_TIME, stream.stream_table_lock.lock()).await.map_err(|_| pending())?;
+    for is_converted in [false, true] {
         check_registered(stream)?;
         let mut tables = open_tables(context, stream, table).await?;
         match table.metadata(&context.store, &mut tables, stream.settings.snapshot_retention).await? {
             StreamTableMetadata::Ready { uri, json } => return Ok(Some((uri, json))),
             StreamTableMetadata::Incompatible => return Ok(None),
             StreamTableMetadata::NeedsCopies => {
-                if Instant::now() >= deadline || !convert(context, stream, table, deadline).await? {
-                    stream.conversion_due.store(true, Relaxed);
-                    stream.record_activity();
-                    return Err(pending());
+                if is_converted || !convert(context, stream, table, Converter::Request).await? {
+                    break;
                 }
             }
         }
     }
+    if stream.has_tasks() {
+        schedule_conversion(stream);
+    }
+    Err(pending())
 }
 
-/// Continues the conversion that a request has left unfinished. Returns whether work remains. After an error, the
-/// conversion waits for the next request.
+/// Continues the conversion that a request has left unfinished. After an error, it waits for the next request.
 pub(super) async fn continue_conversion(
     context: &Arc<SharedMaintenanceResources>,
     stream: &Arc<StreamMaintenanceState>,
-) -> Result<bool, MaintenanceError> {
-    if !stream.conversion_due.swap(false, Relaxed) {
-        return Ok(false);
+) -> Result<(), MaintenanceError> {
+    if !stream.conversion_due.load(Relaxed) {
+        return Ok(());
     }
-    let Some(table) = read_metadata(context, stream)?.as_ref().and_then(StreamTable::plan) else { return Ok(false) };
-    let _guard = stream.stream_table_lock.lock().await;
-    let is_complete = convert(context, stream, &table, Instant::now() + CONVERSION_TIME).await?;
-    stream.conversion_due.fetch_or(!is_complete, Relaxed);
-    Ok(!is_complete)
+    let converted = async {
+        let Some(table) = read_metadata(context, stream)?.as_ref().and_then(StreamTable::plan) else { return Ok(true) };
+        let _guard = stream.stream_table_lock.lock().await;
+        convert(context, stream, &table, Converter::Maintenance).await
+    };
+    let is_complete = converted.await;
+    match is_complete {
+        Ok(false) => schedule_conversion(stream),
+        _ => stream.conversion_due.store(false, Relaxed),
+    }
+    is_complete.map(drop)
+}
+
+fn schedule_conversion(stream: &StreamMaintenanceState) {
+    stream.conversion_due.store(true, Relaxed);
+    stream.record_activity();
+    stream.purge_wakeup.notify_one();
 }
 
 /// Deletes the copies of files that a purge or retention has removed, and those with superseded types.
@@ -134,21 +159,28 @@ async fn open_table(store: &ObjectStoreClient, location: &str) -> Result<Iceberg
     table.ok_or_else(|| TableError::NotFound { location: location.to_owned() })
 }
 
-/// Converts at least one file, and further ones until `deadline`. Returns whether all have a copy.
+/// Converts files for about [`CONVERSION_TIME`]. Returns whether all have a copy.
 ///
 /// The caller holds `stream_table_lock`. A purge takes it after its commits, so no copy with erased rows outlives it.
 async fn convert(
     context: &Arc<SharedMaintenanceResources>,
     stream: &Arc<StreamMaintenanceState>,
     table: &StreamTable,
-    deadline: Instant,
+    converter: Converter,
 ) -> Result<bool, MaintenanceError> {
+    let deadline = Instant::now() + CONVERSION_TIME;
     confirm_ownership(context, stream).await?;
     for log in table.converted_logs() {
         let mut source = open_table(&context.store, &log.location).await?;
         source.check_owner(stream.owner.as_ref())?;
         for file in log.unconverted_files(&mut source).await? {
-            stream.domain.with_merge_permit(convert_file(context, stream, log, &file)).await?;
+            let is_large = file.size_bytes > MAX_REQUEST_FILE_BYTES || file.rows > MAX_REQUEST_FILE_ROWS;
+            let copying = convert_file(context, stream, log, &file);
+            match converter {
+                Converter::Request if is_large && stream.has_tasks() => return Ok(false),
+                Converter::Request => copying.await?,
+                Converter::Maintenance => stream.domain.with_merge_permit(copying).await?,
+            }
             if Instant::now() >= deadline {
                 return Ok(false);
             }

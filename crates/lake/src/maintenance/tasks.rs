@@ -194,9 +194,7 @@ pub(crate) fn start_purging(
             }
             stream.measure_files(&context.catalog);
             publisher_sync::sync_if_changed(&context, &stream).await?;
-            if stream_table::continue_conversion(&context, &stream).await? {
-                stream.record_activity();
-            }
+            stream_table::continue_conversion(&context, &stream).await?;
             completed
         }
     })

@@ -4,6 +4,7 @@ use std::fs;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int32Array, Int64Array, LargeStringArray, RecordBatch};
+use futures_util::TryStreamExt as _;
 use parquet::arrow::ArrowWriter;
 use streamcast_proto::Schema;
 use streamcast_query::{OutputFormat, QueryError, QueryRequest};
@@ -76,6 +77,25 @@ fn logs_are_combined_by_column_name() {
              streamcast_ts,TIMESTAMPTZ,false",
         ),
     ]);
+}
+
+#[test]
+fn earlier_rows_have_the_widened_types_in_queries_and_in_pages() {
+    let narrow = r#"{"n": {"type": "integer", "format": "int32"}, "px": {"type": "string", "format": "decimal(9,2)"}}"#;
+    let wide = r#"{"n": {"type": "integer"}, "px": {"type": "string", "format": "decimal(12,4)"}}"#;
+    let stream = TestStream::new(schema(narrow))
+        .file(1, |_| r#"{"n":-1,"px":"1.25"}"#.to_owned())
+        .migrate(schema(wide))
+        .file(1, |_| r#"{"n":5000000000,"px":"0.0125"}"#.to_owned());
+    let database = Database::new(&[("t", &stream)]);
+    database.assert_rows(&[
+        ("SELECT n, px FROM t WHERE px > 1 AND n < 0", "-1,1.2500"),
+        ("SELECT n FROM t WHERE px = 0.0125", "5000000000"),
+    ]);
+    let pages = async { database.source.snapshot("t").await?.into_pages(None).try_collect::<Vec<_>>().await };
+    let pages = streamcast_sys::block_on(pages).unwrap().unwrap();
+    let rows: Vec<_> = pages.iter().flat_map(|page| page.iter()).map(|row| str::from_utf8(row.2).unwrap()).collect();
+    assert_eq!(rows, [r#"{"n":-1,"px":"1.2500"}"#, r#"{"n":5000000000,"px":"0.0125"}"#]);
 }
 
 #[test]
