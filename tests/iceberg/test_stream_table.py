@@ -113,7 +113,7 @@ class LocalStreamTable(StreamTableCase):
         self.assert_rows([(None, "b1"), ("c2", None), (None, "b3"), ("c4", None)])
 
     def test_a_greater_scale_and_dates_are_read_from_copies(self):
-        self.start({"price": decimal(9, 2), "day": TEXT_DATE})
+        self.start({"price": decimal(9, 2), "day": TEXT_DATE}, lake="clean_every_s = 0.2, snapshot_retention_s = 1")
         self.store_rows({"price": "1.25", "day": "2025-01-02"})
         rows = [(Decimal("1.25"), date(2025, 1, 2))]
         for scale in 4, 6:
@@ -122,6 +122,8 @@ class LocalStreamTable(StreamTableCase):
             self.store_rows({"price": str(rows[-1][0]), "day": str(rows[-1][1])})
             self.assert_rows(rows)
             self.assert_rows(rows[:1], f"price = {Decimal('1.25'):.{scale}f} AND day = '2025-01-02'")
+        copies = self.broker.root / "trades/trades/published/trades/_stream/copies"
+        until(lambda: len(list(copies.glob("*/*.parquet"))) == 1, "the copy with the superseded scale was not deleted")
 
     def test_a_large_file_is_converted_in_the_background(self):
         count = 2**20 + 1
