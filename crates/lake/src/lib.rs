@@ -86,7 +86,7 @@ pub use lifecycle::{
     retire_stream, set_retention,
 };
 pub use maintenance::{
-    FlushOutcome, MaintenanceError, MaintenanceRuntimeSettings, MaintenanceSettings, ReplicationBarrier,
+    FlushOutcome, MaintenanceError, MaintenanceRuntimeSettings, MaintenanceSettings, ReplicationBarrier, StreamLogs,
     StreamMaintenanceParams, TableMaintenanceService, UnflushedStream, external_table_prefix,
 };
 pub use metadata::{

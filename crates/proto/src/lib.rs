@@ -84,7 +84,7 @@ pub use row::node::{BigInteger, JsonNode, JsonObjectIter, JsonValueView};
 pub use s3_uri::{InvalidS3Location, check_bucket_name, check_object_key, is_s3_uri, split_s3_uri};
 pub use schema::{
     BinaryTextEncoding, Column, ColumnDataType, ListOrMapElementType, MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING,
-    OrderedColumns, Schema, SchemaError, copy_binary_encodings, is_constraint_keyword, schema_warnings,
+    OrderedColumns, Schema, SchemaError, schema_warnings,
 };
 pub use stream::event_time::EventTimeColumn;
 pub use stream::holes::{EmptyOffsetRange, RowErasureRecord};
@@ -106,8 +106,8 @@ pub use stream::time_bound::{InvalidTimeBound, TimeBound};
 pub use text::is_unprintable;
 pub use unix_peer::{format_peer, unix_peer_ip, unix_peer_uid};
 pub use value::{
-    EpochUnit, MAX_DECIMAL_PRECISION, TIMESTAMP_RANGE_MICROS, ValueError, parse_decimal, parse_timestamp,
-    parse_timestamp_nanos, write_decimal, write_timestamp,
+    DATE_RANGE_DAYS, EpochUnit, MAX_DECIMAL_PRECISION, TIMESTAMP_RANGE_MICROS, ValueError, parse_date, parse_decimal,
+    parse_timestamp, parse_timestamp_nanos, write_date, write_decimal, write_timestamp,
 };
 pub use websocket::block::EncodedFrameBatch;
 pub use websocket::frame::{

@@ -102,3 +102,4 @@ pub use registry::store::{
 };
 pub use registry::validate::{StreamChangeRequest, revision_etag};
 pub use registry::view::{BrokerCapabilities, DeclaredStreamPage, DeclaredStreamView, OperationView};
+pub use streamcast_lake::StreamLogs;
