@@ -130,3 +130,23 @@ def test_a_load_drops_keys_that_are_published_while_it_runs(market):
     is_loaded.set()
     thread.join()
     assert sorted(market.ids()) == list(range(30_000))
+
+
+def test_keys_and_loads_outlive_a_migration():
+    def declare(columns: dict) -> str:
+        (market.home / "next.json").write_text(json.dumps({"type": "object", "properties": columns, "required": ["id"]}))
+        return "next.json"
+
+    def decimal(precision: int, scale: int) -> dict:
+        return {"type": "string", "format": f"decimal({precision},{scale})"}
+
+    venue = {"type": ["object", "null"], "properties": {"code": {"type": ["string", "null"]}}}
+    with Market() as market:
+        market.tool("create", "s", "--schema", declare({"id": decimal(5, 0)}), "--unique", "id")
+        assert market.send({"id": "100"}, {"id": "1"})["ok"] == [1, 2]
+        market.tool("migrate", "s", "--schema", declare({"venue": venue, "id": decimal(9, 2)}), "--yes")
+        assert market.send({"id": "100.00"}, {"id": "10"}, {"id": "1.50"})["ok"] == [None, 3, 4]
+        market.tool("migrate", "s", "--schema", declare({"venue": venue, "id": decimal(12, 4)}), "--yes")
+        (market.home / "a.ndjson").write_text('{"id":"1.5"}\n{"id":"2.5","venue":{"code":"X"}}\n')
+        assert market.tool("ingest", "s", "a.ndjson")["dropped"] == 1
+        assert market.sql("SELECT litelink_offset FROM s WHERE id = 2.5 AND venue['code'] = 'X'") == [[5]]

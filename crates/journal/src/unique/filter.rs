@@ -91,7 +91,7 @@ impl UniqueKeyFilter {
     pub(crate) fn key_of(&mut self, row: &[u8]) -> KeyHash {
         self.fields.scan(Some(&self.schema), row);
         self.values.clear();
-        self.columns.push(row, &self.fields, &mut self.values);
+        self.columns.push_normalized(row, &self.fields, &mut self.values);
         let has_null = self.values.split(|byte| *byte == b'\n').any(|value| value == b"null");
         if has_null { NO_KEY } else { self.hasher.hash(&self.values).as_bytes() }
     }

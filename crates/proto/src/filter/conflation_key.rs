@@ -3,7 +3,7 @@
 
 use super::field_path::{FieldPath, quoted};
 use crate::row::index::RowFieldIndex;
-use crate::schema::Schema;
+use crate::schema::{ColumnDataType, Schema};
 
 /// Error returned when `conflate=` names a column that the stream's schema does not have.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
@@ -17,7 +17,8 @@ pub struct UnknownKeyColumn {
 /// The columns that form a conflation key, such as the symbol of a price update.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ConflationKey {
-    columns: Vec<FieldPath>,
+    /// The path of each column, and whether it is a decimal with a fraction.
+    columns: Vec<(FieldPath, bool)>,
 }
 
 impl ConflationKey {
@@ -26,24 +27,41 @@ impl ConflationKey {
     /// # Errors
     /// [`UnknownKeyColumn`] if the stream has a schema and one of the names is not a column of it.
     pub fn new(names: &[String], schema: Option<&Schema>) -> Result<Self, UnknownKeyColumn> {
-        let resolve =
-            |name: &String| FieldPath::resolve(name, schema).ok_or_else(|| UnknownKeyColumn { name: name.clone() });
+        let resolve = |name: &String| {
+            let resolved = FieldPath::resolve_field(name, schema);
+            let (path, field) = resolved.ok_or_else(|| UnknownKeyColumn { name: name.clone() })?;
+            Ok((path, field.is_some_and(|it| matches!(it.kind, ColumnDataType::Decimal { scale: 1.., .. }))))
+        };
         Ok(Self { columns: names.iter().map(resolve).collect::<Result<_, _>>()? })
     }
 
     /// Returns the key column names as canonical JSON.
     pub(crate) fn names(&self) -> impl Iterator<Item = Box<[u8]>> {
-        self.columns.iter().map(|path| quoted(path.name()))
+        self.columns.iter().map(|(path, _)| quoted(path.name()))
     }
 
     /// Appends the conflation key of `row`: the canonical JSON of each key column, with `null` for absent values.
     /// `index` must have been scanned from `row`.
     #[inline]
     pub fn push(&self, row: &[u8], index: &RowFieldIndex, out: &mut Vec<u8>) {
-        for path in &self.columns {
+        for (path, _) in &self.columns {
             out.extend_from_slice(path.find_indexed(row, index).unwrap_or(b"null"));
             // Separate the key's column values with newlines. Canonical JSON never contains one, so distinct keys
             // cannot collide.
+            out.push(b'\n');
+        }
+    }
+
+    /// Like [`Self::push`], but without the trailing zeros of decimals, so that the key does not depend on their scale.
+    #[inline]
+    pub fn push_normalized(&self, row: &[u8], index: &RowFieldIndex, out: &mut Vec<u8>) {
+        for (path, has_fraction) in &self.columns {
+            out.extend_from_slice(path.find_indexed(row, index).unwrap_or(b"null"));
+            if *has_fraction && out.pop_if(|byte| *byte == b'"').is_some() {
+                while out.pop_if(|byte| *byte == b'0').is_some() {}
+                out.pop_if(|byte| *byte == b'.');
+                out.push(b'"');
+            }
             out.push(b'\n');
         }
     }

@@ -180,7 +180,8 @@ impl<T: LoadTarget> Attempts<'_, T> {
         let schema = Schema::compile_text(&plan.schema, true);
         let schema =
             schema.map_err(|source| failed(ServiceError::Schema { name: self.args.stream.clone(), source }))?;
-        let layout = TableLayout::new(&schema).map_err(|error| failed(error.into()))?;
+        let layout = TableLayout::new(&schema).and_then(|layout| layout.with_field_ids(&plan.field_ids));
+        let layout = layout.map_err(|error| failed(error.into()))?;
         let options = IngestOptions { max_row_bytes: Some(plan.max_row_bytes), ..self.load.options.clone() };
         let is_sent = |input: usize| plan.skipped.binary_search(&input).is_err();
         // A wrong column in the last file is reported before the first is sent.

@@ -42,6 +42,8 @@ pub struct LoadPlan {
     pub stream_id: String,
     /// The stream's schema, in canonical form.
     pub schema: String,
+    /// Iceberg field ids that the rows must carry.
+    pub field_ids: Vec<i32>,
     /// Size limit of a row's frame, in bytes.
     pub max_row_bytes: u32,
     /// Indexes of the inputs that must not be sent, because they are loaded already.

@@ -143,6 +143,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             upload: uuid::Uuid::new_v4().to_string(),
             stream_id: record.stream_id,
             schema: record.schema_canonical,
+            field_ids: Vec::new(),
             max_row_bytes: self.config.max_row_bytes,
             skipped: skipped.clone(),
             done: own.map(|index| (&loads[index]).into()),
@@ -155,6 +156,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         }
         let max_keys = self.config.max_unique_keys as usize;
         let staged = self.root.begin_load(&args.stream)?;
+        plan.field_ids = staged.layout().field_ids();
         let mut unique = reader.unique_keys(staged.record(), max_keys)?;
         unique.iter_mut().for_each(|unique| unique.expire(now_us()));
         let metadata = MetadataStore::read_local(self.root.path(), &args.stream)?;

@@ -6,7 +6,7 @@ use std::sync::PoisonError;
 
 use streamcast_columnar::TableLayout;
 use streamcast_journal::LoadRecord;
-use streamcast_proto::{JournalStreamMetadata, Schema};
+use streamcast_proto::JournalStreamMetadata;
 use streamcast_sys::may_exist;
 use streamcast_table::{ParquetSource, read_data_file};
 use tokio::runtime::Handle;
@@ -17,7 +17,7 @@ use crate::maintenance::TableMaintenanceService;
 use crate::maintenance::context::SharedMaintenanceResources;
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::stream_state::StreamMaintenanceState;
-use crate::metadata::data_directory;
+use crate::metadata::{MetadataStore, data_directory};
 use crate::object_reader::object_source;
 
 const ORIGIN: ParquetFileOrigin = ParquetFileOrigin::Ingested;
@@ -59,8 +59,11 @@ impl TableMaintenanceService {
         let view = context.catalog.find(&record.name, &record.log).ok().filter(|it| it.belongs_to(&record.stream_id));
         let Some(view) = view.filter(|view| view.sealed_end < record.end_offset) else { return Ok(()) };
         let Some(load) = unattached_load(&context, record.id, &view)? else { return Ok(()) };
-        let schema = Schema::compile_text(&record.schema_canonical, true);
-        let layout = TableLayout::new(&schema.map_err(|error| MaintenanceError::Aborted(error.to_string()))?)?;
+        let metadata = MetadataStore::read_local(&context.root, &record.name).map_err(MaintenanceError::metadata)?;
+        let Some(live) = metadata.map(|it| it.metadata.live_log).filter(|log| log.name == record.log) else {
+            return Ok(());
+        };
+        let layout = live.layout()?;
         if let Some(files) = describe_files(&context, self.runtime().handle(), &view, &layout, &load)? {
             context.catalog.append(view.id, &files)?;
         }
