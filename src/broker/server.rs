@@ -380,19 +380,19 @@ pub(super) fn enter_background(plan: &ThreadCpuAssignment, class: BackgroundNice
     }
 }
 
-/// Starts the thread that searches logs by time and keeps the key indexes of the served streams up to date.
+/// Starts the threads that search logs by time and keep the key indexes of the served streams up to date.
 fn start_seek_service(
     table: &Arc<SharedServedStreams>,
     readers: &ReaderPool,
     writer: &JournalWriter,
     plan: &ThreadCpuAssignment,
-    process: &ProcessState,
+    process: &Arc<ProcessState>,
 ) -> std::io::Result<SeekService> {
-    let (table, plan, panic_guard) = (Arc::clone(table), plan.clone(), process.panic_monitor.guard("the seek thread"));
+    let (table, plan, process) = (Arc::clone(table), plan.clone(), Arc::clone(process));
     let indexes = move || table.current().served().filter_map(|stream| stream.key_index.clone()).collect();
     SeekService::start(readers.handle(), writer.sender(), Arc::clone(&process.memory), indexes, move || {
         enter_background(&plan, BackgroundNiceLevel::Replay);
-        panic_guard
+        process.panic_monitor.guard("a seek thread")
     })
 }
 

@@ -150,6 +150,20 @@ class Delivery(RelayTestCase):
             self.assertEqual((greeting, frames, closed.code), (expected, expected_frames, 1000), query)
         self.assertEqual(offsets(await self.frames_of(edge, 2, "?last=2")), [29, 30])
 
+    async def test_ranges_by_event_time(self):
+        origin, _, edge = await self.chain(stream("e", {"type": "object", "properties": {"at": {"type": "integer", "format": "epoch-s"}}, "required": ["at"]}, max_replay=5_000))
+        await self.call(origin, "PATCH", "/v1/streams/e", {"time": "at"})
+        for _ in range(4):
+            await origin.publish("e", json.dumps([{"at": at % 5} for at in range(3_000)]))
+        since, until = f"since={rfc3339(10**6)}", f"until={rfc3339(2 * 10**6)}"
+        for query, first in (f"?{since}&{until}", 2), (f"?offset=3&{since}&{until}", 7):
+            (relayed, greeting), (_, expected) = await self.subscribe(edge, query, "e"), await self.subscribe(origin, query, "e")
+            frames, closed = await until_closed(relayed)
+            self.assertEqual((greeting, offsets(frames), closed.code), (expected, list(range(first, 12_001, 5)), 1000))
+        following, _ = await self.subscribe(edge, f"?since={rfc3339(7 * 10**6)}", "e")
+        await origin.publish("e", json.dumps([{"at": 6}, {"at": 7}]))
+        self.assertEqual(offsets(await take(following, 1)), [12_002])
+
     async def test_until_in_the_future_ends_at_the_same_row(self):
         origin, _, edge = await self.chain()
         await self.subscribe(edge)

@@ -12,6 +12,7 @@ from support.batch_api_client import Api
 from support.broker import TIMEOUT_S
 from support.control_api import change, request
 from support.lake_broker import until
+from support.paused_threads import paused_thread
 
 KEY = 'key = ["note"]\n'
 ID = {"id": {"type": "integer"}}
@@ -85,6 +86,13 @@ class LatestValues(RangeTestCase):
         rest = self.api.read("t", snapshot="latest", after=first["cursor"]).json
         self.assertEqual([entry["offset"] for entry in first["entries"] + rest["entries"]], [2, 3, 4, 6])
         self.assertEqual(rest["cursor"], rest["head"])
+
+    def test_searches_do_not_wait_for_snapshots(self):
+        self.serve(KEY)
+        self.insert("a", "b")
+        self.assertEqual(offsets(self.snapshot()), [1, 2])
+        with paused_thread(self.broker, "sc-snapshot"):
+            self.assertEqual(offsets(take(self.subscribe(since="1h")[0], 2)), [1, 2])
 
     def test_an_event_stream_has_ids_only_after_the_snapshot(self):
         self.serve(KEY)

@@ -104,6 +104,15 @@ class Sessions(AsyncTestCase):
         await upgrade(self.broker)
         self.assertEqual((await ending(peer)).reason, "until reached")
 
+    async def test_since_still_selects_by_event_time(self):
+        schema = self.broker.home / "timed.json"
+        schema.write_text('{"properties": {"id": {"type": "integer"}, "at": {"type": "integer", "format": "epoch-s"}}, "required": ["id", "at"]}')
+        self.broker.tool("create", "timed", "--schema", schema, "--time", "at")
+        peer = await self.attach("?since=1h", "timed")
+        await upgrade(self.broker)
+        await self.broker.publish("timed", '{"id":1,"at":0}', f'{{"id":2,"at":{int(time.time())}}}')
+        self.assertEqual(await ids(peer, 1), [2])
+
     async def test_half_sent_messages_and_requests_are_completed(self):
         whole, fragmented = await self.attach("?publish"), await self.attach("?publish&publisher=p")
         frame, text = ws.frame(ws.TEXT, row(1).encode()), f"[1,{row(2)}]".encode()

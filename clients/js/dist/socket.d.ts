@@ -15,6 +15,9 @@ export interface Greeting {
         rows: number;
         end_offset: number;
     };
+    /** The event-time column, if the stream has one. */
+    time?: string;
+    since?: number | bigint;
     until?: number | bigint;
     publisher?: {
         id: string;

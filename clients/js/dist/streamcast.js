@@ -355,6 +355,10 @@ function formatMicros(micros) {
   const fraction = (BigInt(micros) % 1000n + 1000n) % 1000n;
   return new Date(Number((BigInt(micros) - fraction) / 1000n)).toISOString().replace("Z", `${String(fraction).padStart(3, "0")}Z`);
 }
+function pinnedTime(time, micros) {
+  const text = timeParameter(time);
+  return micros === void 0 || text?.includes(":") ? text : formatMicros(micros);
+}
 var Subscription = class {
   /** The greeting of the latest connection. */
   greeting;
@@ -424,8 +428,9 @@ var Subscription = class {
     const { offset, since, until, last, snapshot, where, columns, conflate, everyMs } = this.#options;
     return {
       ...this.#nextOffset === void 0 ? { offset, since: timeParameter(since), last, snapshot } : { offset: this.#nextOffset },
-      // A relative time would move with each reconnect.
-      until: this.greeting?.until === void 0 ? timeParameter(until) : formatMicros(this.greeting.until),
+      // By event time, `since` selects rows at any offset, so it applies beside one.
+      ...this.greeting?.since !== void 0 && { since: pinnedTime(since, this.greeting.since) },
+      until: pinnedTime(until, this.greeting?.until),
       where: typeof where === "object" ? stringifyJson(where) : where,
       columns: columns?.join(),
       conflate: conflate?.join(),

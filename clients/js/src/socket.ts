@@ -19,6 +19,9 @@ export interface Greeting {
   /** JSON Schema of the rows. */
   schema: Record<string, unknown> | null;
   snapshot?: { rows: number; end_offset: number };
+  /** The event-time column, if the stream has one. */
+  time?: string;
+  since?: number | bigint;
   until?: number | bigint;
   publisher?: { id: string; last_seq: number; last_offset: number | null };
   [key: string]: unknown;

@@ -48,6 +48,12 @@ function formatMicros(micros: number | bigint): string {
   return new Date(Number((BigInt(micros) - fraction) / 1000n)).toISOString().replace("Z", `${String(fraction).padStart(3, "0")}Z`);
 }
 
+/** Replaces a relative time, which would move with each reconnect, by the one in the greeting. */
+function pinnedTime(time: Date | string | undefined, micros: number | bigint | undefined): string | undefined {
+  const text = timeParameter(time);
+  return micros === undefined || text?.includes(":") ? text : formatMicros(micros);
+}
+
 /**
  * The rows of a stream, for one `for await` loop. Leaving the loop closes the subscription.
  *
@@ -128,8 +134,9 @@ export class Subscription<Row = Record<string, unknown>> implements AsyncIterabl
     const { offset, since, until, last, snapshot, where, columns, conflate, everyMs } = this.#options;
     return {
       ...(this.#nextOffset === undefined ? { offset, since: timeParameter(since), last, snapshot } : { offset: this.#nextOffset }),
-      // A relative time would move with each reconnect.
-      until: this.greeting?.until === undefined ? timeParameter(until) : formatMicros(this.greeting.until),
+      // By event time, `since` selects rows at any offset, so it applies beside one.
+      ...(this.greeting?.since !== undefined && { since: pinnedTime(since, this.greeting.since) }),
+      until: pinnedTime(until, this.greeting?.until),
       where: typeof where === "object" ? stringifyJson(where) : where,
       columns: columns?.join(),
       conflate: conflate?.join(),

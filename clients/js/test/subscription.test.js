@@ -91,6 +91,15 @@ test("filters, columns and time ranges", async (t) => {
   assert.deepEqual(ids(await take(bounded)), range(1, 6));
 });
 
+test("a range by event time is kept across reconnects", async (t) => {
+  const broker = await Broker.start(t);
+  await broker.insert("timed", range(1, 8).map((id) => ({ id, at: new Date(id % 2 ? Date.now() - 1000 : 0).toISOString() })));
+  const subscription = broker.subscribe("timed", { since: "1h", until: "now", maxBufferedRows: 1 });
+  await eventually(() => subscription.greeting);
+  broker.cut();
+  assert.deepEqual(ids(await take(subscription)), [1, 3, 5, 7]);
+});
+
 test("an interrupted snapshot is delivered once, followed by live rows", async (t) => {
   const broker = await Broker.start(t);
   await broker.insert("t", range(1, 600).map((id) => ({ id, symbol: `s${id % 300}` })));

@@ -26,6 +26,11 @@ name = "doubles"
 schema = '{"properties":{"x":{"type":"number"}},"required":["x"]}'
 
 [[stream]]
+name = "timed"
+time = "at"
+schema = '{"properties":{"id":{"type":"integer"},"at":{"type":"string","format":"date-time"}},"required":["id","at"]}'
+
+[[stream]]
 name = "any"
 durable = true
 exactly_once = true

@@ -5,13 +5,13 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use streamcast_proto::{InvalidRange, RangeParams, percent_decode};
+use streamcast_proto::{InvalidRange, RangeParams, RangeStart, percent_decode};
 use url::{Position, Url, form_urlencoded};
 
 use crate::error::ClientError;
 
 /// Maximum number of rows requested per page of an HTTP read.
-const PAGE_ROWS: u32 = 10_000;
+pub(crate) const PAGE_ROWS: u32 = 10_000;
 
 const ARROW_PARAMETER: &str = "format=arrow";
 
@@ -84,6 +84,8 @@ pub struct StreamAddress {
     pub format: Option<String>,
     /// The `since`, `until`, `last` and `snapshot` parameters. A subscription with an offset ignores the start.
     pub range: RangeParams,
+    /// Whether the stream is known to have an event-time column. `since` then selects rows, and applies beside an offset.
+    pub has_event_time: bool,
     /// Value of the URL's `publisher=` parameter.
     pub publisher: Option<String>,
 }
@@ -163,6 +165,7 @@ impl StreamAddress {
             columns: None,
             format: None,
             range: RangeParams::default(),
+            has_event_time: false,
             publisher: None,
         };
         let mut range = Vec::new();
@@ -282,10 +285,16 @@ impl StreamAddress {
     /// Builds the request target for a subscription. `offset` 0 means the earliest row; `filter` is JSON text.
     #[must_use]
     pub fn subscribe_target(&self, offset: Option<u64>, filter: Option<&str>) -> String {
-        let range = RangeParams { start: self.range.start.filter(|_| offset.is_none()), ..self.range };
+        let range = if offset.is_some() { self.continued_range() } else { self.range };
         let offset = offset.map(|offset| format!("offset={offset}"));
         let filter = filter.map(|filter| format!("where={}", percent_encode(filter)));
         self.target([offset, filter, self.columns_parameter()].into_iter().chain(range.query().map(Some)))
+    }
+
+    /// Returns the range parameters that still apply when a read continues at an offset.
+    pub(crate) fn continued_range(&self) -> RangeParams {
+        let since = self.range.since().filter(|_| self.has_event_time);
+        RangeParams { start: since.map(RangeStart::Since), ..self.range }
     }
 
     /// Builds the request target for a publisher. A `publisher` id enables exactly-once publishing

@@ -111,6 +111,7 @@ pub use subscribe::connection::{RowFrame, SubscriberConnection, SubscriberMessag
 pub use subscribe::cursor::{
     SavedConsumerOffset, SavedOffsetFile, SavedOffsetFileError, SavedOffsetFileLock, sync_parent_directory,
 };
+pub use subscribe::pages::{FirstRows, read_first_rows};
 pub use subscribe::resuming::{ResumingSubscriber, ResumingSubscriberOptions, SubscriberEvent};
 pub use subscribe::subscription::{Row, SubscribeError, Subscription};
 pub use tls::{TlsClientConfigError, TlsError, TlsTrustStore};

@@ -86,7 +86,7 @@ pub use schema::{
     BinaryTextEncoding, Column, ColumnDataType, ListOrMapElementType, MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING,
     OrderedColumns, Schema, SchemaError, copy_binary_encodings, is_constraint_keyword, schema_warnings,
 };
-pub use stream::event_time::EventTimeColumn;
+pub use stream::event_time::{EventTimeColumn, EventTimeWindow};
 pub use stream::holes::{EmptyOffsetRange, RowErasureRecord};
 pub use stream::marks::{DedupDecision, PublisherMarkCache, PublisherSequenceMark};
 pub use stream::name::{

@@ -3,7 +3,7 @@
 //! Everything here is derived from the log, and reads it through the journal's reader pool like any replay. It
 //! therefore sees the journal, local files, the bucket and finished logs alike, and adds nothing to the commit path.
 //!
-//! - [`SeekService`] owns the thread that runs the searches and advances the key indexes.
+//! - [`SeekService`] owns one thread for searches, and another for key indexes and snapshots.
 //! - [`StreamLog::resolve`] turns a [`RangeRequest`] into offsets, and [`StreamLog::wait_for_end`] does so for an end
 //!   time in the future.
 //! - A [`KeyIndex`] holds the latest row of every key, and yields a [`LatestSnapshot`].
@@ -23,7 +23,7 @@ mod service;
 
 pub use error::SeekError;
 pub use latest::index::{KeyIndex, KeyIndexSpec};
-pub use latest::snapshot::{LatestSnapshot, SnapshotBuilder};
+pub use latest::snapshot::{LatestSnapshot, SnapshotBuilder, SnapshotPage};
 pub use log::StreamLog;
 pub use range::{RangeRequest, RangeResolver, ResolvedRange, SeekFuture};
 pub use service::{SeekHandle, SeekService, SeekTask};

@@ -111,10 +111,14 @@ impl StreamLog {
         }
     }
 
-    /// Returns the offset and timestamp of the first row in `offsets`.
-    pub(crate) async fn first_row(&self, mut offsets: Range<i64>) -> Result<Option<(i64, i64)>, SeekError> {
+    /// Returns the offset and timestamp of the first row in `offsets` that matches `filter`.
+    pub(crate) async fn first_row(
+        &self,
+        mut offsets: Range<i64>,
+        filter: Option<&ReplayFilter>,
+    ) -> Result<Option<(i64, i64)>, SeekError> {
         while !offsets.is_empty() {
-            if let Some(row) = self.page(&mut offsets, None, Some(1)).await?.iter().next() {
+            if let Some(row) = self.page(&mut offsets, filter, Some(1)).await?.iter().next() {
                 return Ok(Some((row.offset, row.ts_us)));
             }
         }

@@ -8,12 +8,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use streamcast_journal::ReplayFilter;
-use streamcast_proto::{InvalidRange, RangeParams, RangeStart, ReplayStartPosition};
+use streamcast_proto::{EventTimeWindow, InvalidRange, RangeParams, RangeStart, ReplayRefusal, ReplayStartPosition};
 use streamcast_sys::now_us;
 
 use crate::error::SeekError;
 use crate::latest::index::KeyIndex;
-use crate::latest::snapshot::LatestSnapshot;
+use crate::latest::snapshot::{LatestSnapshot, SnapshotPage};
 use crate::log::{BackwardWindows, StreamLog};
 
 /// The search by time reads a range of at most this many offsets instead of dividing it further.
@@ -32,12 +32,15 @@ pub struct RangeRequest {
     pub params: RangeParams,
     /// Start position if `params` has none; `None` for new rows only.
     pub offset: Option<ReplayStartPosition>,
-    /// The `where` filter, which affects `last` and snapshots.
+    /// The `where` filter, which affects `last` and snapshots. If `since` and `until` select by event time, it has their
+    /// window.
     pub filter: Option<ReplayFilter>,
     /// The filter as JSON, which only a [`RangeResolver`] needs.
     pub filter_text: Option<String>,
     /// The stream's key index, if it has a key.
     pub index: Option<Arc<KeyIndex>>,
+    /// The part of a filtered snapshot that the requester needs.
+    pub snapshot_page: SnapshotPage,
     /// The stream's end offset as the requester knows it.
     pub frontier: i64,
     /// Maximum number of stored rows in the range; `None` for no limit.
@@ -49,7 +52,7 @@ pub struct RangeRequest {
 pub struct ResolvedRange {
     /// The rows that precede `start`, if a snapshot was requested.
     pub snapshot: Option<Arc<LatestSnapshot>>,
-    /// First offset from which every row is selected. It can be above the request's frontier.
+    /// First offset from which rows are selected. It can be above the request's frontier.
     pub start: i64,
     /// The `until` time in microseconds since the Unix epoch.
     pub until_us: Option<i64>,
@@ -79,7 +82,10 @@ impl StreamLog {
         if let Some(resolver) = &self.seek.resolver {
             return resolver.resolve(self.stream, request).await;
         }
-        let RangeRequest { params, offset, filter, index, frontier, max_replay, .. } = request;
+        if let Some(window) = request.filter.as_ref().and_then(|filter| filter.time_window()).cloned() {
+            return self.resolve_window(request, window).await;
+        }
+        let RangeRequest { params, offset, filter, index, snapshot_page, frontier, max_replay, .. } = request;
         let now_us = now_us();
         let until_us = params.until.map(|until| until.resolve(now_us));
         let end = match until_us {
@@ -89,7 +95,7 @@ impl StreamLog {
         let stored_end = end.unwrap_or(frontier);
         let position = match (params.start, offset) {
             (Some(RangeStart::Snapshot), _) => {
-                let snapshot = index.ok_or(SeekError::NoKey)?.snapshot(self, filter).await?;
+                let snapshot = index.ok_or(SeekError::NoKey)?.snapshot(self, filter, snapshot_page).await?;
                 return Ok(ResolvedRange { start: snapshot.end(), snapshot: Some(snapshot), until_us, end });
             }
             (Some(RangeStart::Since(since)), _) => {
@@ -120,6 +126,39 @@ impl StreamLog {
         };
         let start = self.start(position, limit, max_replay).await?;
         Ok(ResolvedRange { snapshot: None, start, until_us, end: end.map(|end| end.max(start)) })
+    }
+
+    /// Resolves a request whose times are event times. Its rows can be at any offset, so the offsets only narrow the read,
+    /// which must apply the filter. It ends at the frontier if `until` has passed, and otherwise when the clock gets there.
+    async fn resolve_window(&self, request: RangeRequest, window: EventTimeWindow) -> Result<ResolvedRange, SeekError> {
+        let RangeRequest { params, offset, filter, frontier, max_replay, .. } = request;
+        let until_us = params.until.map(|until| until.resolve(now_us()));
+        let end = until_us.is_some_and(|until_us| self.may_have_reached(until_us)).then_some(frontier);
+        let window: ReplayFilter = Arc::new(window);
+        let start = match (offset, params.start) {
+            (Some(position), _) => self.start(position, frontier, None).await?,
+            (None, Some(RangeStart::Last(rows))) => {
+                self.last_matching(rows, filter.as_ref().unwrap_or(&window), frontier).await?
+            }
+            (None, Some(_)) => {
+                let first = self.first_row(self.earliest(frontier).await?..frontier, Some(&window)).await?;
+                first.map_or(frontier, |(offset, _)| offset)
+            }
+            (None, None) if end.is_some() => return Err(InvalidRange::NoStart.into()),
+            (None, None) => frontier,
+        };
+        let behind = frontier.abs_diff(start);
+        if let Some(max_replay) = max_replay.filter(|max_replay| behind > *max_replay) {
+            let mut rows = 0;
+            let counted = self.scan(start..frontier, Some(&window), |page| {
+                rows += page.len() as u64;
+                if rows > max_replay { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            });
+            if counted.await?.is_some() {
+                return Err(SeekError::Refused(ReplayRefusal::TooOld { offset: start, behind, max_replay }));
+            }
+        }
+        Ok(ResolvedRange { snapshot: None, start, until_us, end })
     }
 
     /// Whether a row that is committed or about to be may have a timestamp at or after `until_us`. If not, every row
@@ -178,7 +217,7 @@ impl StreamLog {
         while high - low > SCAN_OFFSETS {
             let probe = high - step.min((high - low) / 2);
             step = step.saturating_mul(8);
-            match self.first_row(probe..high).await? {
+            match self.first_row(probe..high, None).await? {
                 Some((offset, row_us)) if row_us < ts_us => low = offset + 1,
                 Some((offset, _)) => (high, found) = (probe, offset),
                 None => high = probe,

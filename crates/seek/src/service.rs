@@ -1,4 +1,5 @@
-//! The thread that runs searches and keeps the key indexes near the end of their streams.
+//! The seek thread, which runs searches, and the snapshot thread, which advances the key indexes and filters and encodes
+//! snapshots. They are separate because work on snapshots grows with the number of keys, and must not delay a search.
 
 use std::io;
 use std::sync::Arc;
@@ -6,7 +7,7 @@ use std::time::Duration;
 
 use streamcast_journal::{JobSender, ReaderPoolHandle};
 use streamcast_sys::{SharedMemoryBudget, SharedStreamState};
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
@@ -20,24 +21,25 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of threads that read and write checkpoints.
 const CHECKPOINT_THREADS: usize = 2;
 
-/// Owner of the seek thread. Dropping it cancels all tasks.
+/// Owner of the seek thread and the snapshot thread. Dropping it cancels all tasks.
 #[derive(Debug)]
 pub struct SeekService {
     handle: SeekHandle,
-    _stop: oneshot::Sender<()>,
+    _stop: [oneshot::Sender<()>; 2],
 }
 
 /// Cloneable, non-blocking handle to a [`SeekService`].
 #[derive(Debug, Clone)]
 pub struct SeekHandle {
-    pub(crate) runtime: Handle,
+    runtime: Handle,
+    pub(crate) snapshot_runtime: Handle,
     pub(crate) readers: ReaderPoolHandle,
     pub(crate) jobs: JobSender,
     pub(crate) memory: Arc<SharedMemoryBudget>,
     pub(crate) resolver: Option<Arc<dyn RangeResolver>>,
 }
 
-/// A task on the seek thread. Dropping it cancels the task.
+/// A task on either thread. Dropping it cancels the task.
 #[derive(Debug)]
 pub struct SeekTask(AbortHandle);
 
@@ -48,35 +50,43 @@ impl Drop for SeekTask {
 }
 
 impl SeekService {
-    /// Starts the thread, which first calls `on_thread_start` and keeps its result until it ends. `indexes` returns the
+    /// Starts the threads. Each first calls `on_thread_start` and keeps its result until it ends. `indexes` returns the
     /// key indexes of the streams that are currently served. They draw from `memory`.
     ///
     /// # Errors
-    /// Fails if the thread cannot be spawned.
+    /// Fails if a thread cannot be spawned.
     pub fn start<G>(
         readers: ReaderPoolHandle,
         jobs: JobSender,
         memory: Arc<SharedMemoryBudget>,
         indexes: impl Fn() -> Vec<Arc<KeyIndex>> + Send + 'static,
-        on_thread_start: impl FnOnce() -> G + Send + 'static,
+        on_thread_start: impl Fn() -> G + Clone + Send + 'static,
     ) -> io::Result<Self> {
-        let runtime = Builder::new_current_thread()
+        let searches = Builder::new_current_thread().enable_time().build()?;
+        let snapshots = Builder::new_current_thread()
             .enable_time()
             .max_blocking_threads(CHECKPOINT_THREADS)
             .thread_name("sc-seek-disk")
             .build()?;
-        let handle = SeekHandle { runtime: runtime.handle().clone(), readers, jobs, memory, resolver: None };
-        let (stop, mut stopped) = oneshot::channel();
+        let handle = SeekHandle {
+            runtime: searches.handle().clone(),
+            snapshot_runtime: snapshots.handle().clone(),
+            readers,
+            jobs,
+            memory,
+            resolver: None,
+        };
         let seek = handle.clone();
-        std::thread::Builder::new().name("sc-seek".to_owned()).spawn(move || {
-            let _guard = on_thread_start();
-            runtime.block_on(async {
-                while tokio::time::timeout(REFRESH_INTERVAL, &mut stopped).await.is_err() {
-                    indexes().into_iter().for_each(|index| index.refresh_in_background(&seek));
-                }
-            });
-            runtime.shutdown_background();
-        })?;
+        snapshots.spawn(async move {
+            loop {
+                tokio::time::sleep(REFRESH_INTERVAL).await;
+                indexes().into_iter().for_each(|index| index.refresh_in_background(&seek));
+            }
+        });
+        let stop = [
+            run_on_thread("sc-seek", searches, on_thread_start.clone())?,
+            run_on_thread("sc-snapshot", snapshots, on_thread_start)?,
+        ];
         Ok(Self { handle, _stop: stop })
     }
 
@@ -91,7 +101,15 @@ impl SeekHandle {
     /// Creates a handle that needs no [`SeekService`]: `resolver` does the searches, on `runtime`.
     #[must_use]
     pub fn from_resolver(resolver: Arc<dyn RangeResolver>, readers: ReaderPoolHandle, runtime: Handle) -> Self {
-        Self { runtime, readers, jobs: JobSender::disconnected(), memory: Arc::default(), resolver: Some(resolver) }
+        let snapshot_runtime = runtime.clone();
+        Self {
+            runtime,
+            snapshot_runtime,
+            readers,
+            jobs: JobSender::disconnected(),
+            memory: Arc::default(),
+            resolver: Some(resolver),
+        }
     }
 
     /// Returns the log of the stream with the journal id `stream`.
@@ -105,4 +123,25 @@ impl SeekHandle {
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> SeekTask {
         SeekTask(self.runtime.spawn(task).abort_handle())
     }
+
+    /// Runs `task`, whose work grows with the size of a snapshot, on the snapshot thread.
+    #[must_use]
+    pub fn spawn_snapshot_work(&self, task: impl Future<Output = ()> + Send + 'static) -> SeekTask {
+        SeekTask(self.snapshot_runtime.spawn(task).abort_handle())
+    }
+}
+
+/// Drives `runtime` on a new thread, until the returned sender is dropped.
+fn run_on_thread<G>(
+    name: &str,
+    runtime: Runtime,
+    on_start: impl FnOnce() -> G + Send + 'static,
+) -> io::Result<oneshot::Sender<()>> {
+    let (stop, stopped) = oneshot::channel();
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        let _guard = on_start();
+        _ = runtime.block_on(stopped);
+        runtime.shutdown_background();
+    })?;
+    Ok(stop)
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use streamcast_proto::{BorrowedGreetingFrame, Schema};
+use streamcast_proto::{BorrowedGreetingFrame, EventTimeColumn, Schema};
 use streamcast_shards::ConnId;
 
 use crate::app::{PubSubShardEngine, text_frame};
@@ -22,6 +22,7 @@ impl ServedStream {
             metadata: metadata.map(|(plain, _)| plain.as_str()),
             metadata_hint: metadata.map(|(_, hint)| hint.as_str()),
             stream_id: self.stream_id.as_deref(),
+            time: self.event_time.as_ref().map(EventTimeColumn::name),
             ..BorrowedGreetingFrame::default()
         }
     }

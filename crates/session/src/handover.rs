@@ -79,6 +79,8 @@ pub struct ExportedSession {
 pub struct SessionPosition {
     /// First offset that the subscriber of a durable stream has not been sent.
     pub next_offset: Option<i64>,
+    /// The subscriber's `since` time, in microseconds since the Unix epoch, if it selects rows by event time.
+    pub since_us: Option<i64>,
     /// The subscriber's `until` time, in microseconds since the Unix epoch.
     pub until_us: Option<i64>,
 }

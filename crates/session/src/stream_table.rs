@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender};
 use streamcast_journal::RetentionFloor;
 use streamcast_proto::{
-    ColumnHistory, ColumnRoles, CompiledFilter, FilterError, OffsetQueryParam, ParsedRowFilter, ReplayStartPosition,
-    Schema,
+    ColumnHistory, ColumnRoles, CompiledFilter, EventTimeColumn, FilterError, OffsetQueryParam, ParsedRowFilter,
+    ReplayStartPosition, Schema,
 };
 use streamcast_seek::KeyIndex;
 use streamcast_sys::{BudgetReservation, ChangeSignal, MemoryConsumer, SharedMemoryBudget, SharedStreamState};
@@ -84,6 +84,8 @@ pub struct ServedStream {
     pub metadata: Option<(String, String)>,
     /// The stream's key, event-time column and unique columns.
     pub roles: ColumnRoles,
+    /// The event-time column of `roles`, resolved against `schema`.
+    pub event_time: Option<EventTimeColumn>,
     /// Index of the latest row per key, if the stream has a key.
     pub key_index: Option<Arc<KeyIndex>>,
     /// Publishing, replay and backpressure settings.
@@ -328,6 +330,7 @@ impl ServedStreamsSnapshot {
             retention_floor: stopped.retention_floor.clone(),
             metadata: None,
             roles: ColumnRoles::default(),
+            event_time: None,
             key_index: None,
             settings: stopped.settings.clone(),
             shared: Arc::clone(&stopped.shared),

@@ -12,7 +12,7 @@ use streamcast_proto::{
     WireFormat,
 };
 use streamcast_shards::{ConnId, LaggingSubscriber, MemoryUsageGuard, ShardCommand};
-use streamcast_sys::WebSocketCloseCause;
+use streamcast_sys::{WebSocketCloseCause, now_us};
 
 use self::range::RangeState;
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
@@ -178,9 +178,14 @@ impl SubscriberSession {
         }
     }
 
+    /// Whether the subscriber has a `where` filter, or selects rows by event time.
+    fn omits_rows(&self) -> bool {
+        self.filter.is_some() || self.selector.predicate.as_ref().is_some_and(|it| it.time_window().is_some())
+    }
+
     fn row_filter(&self) -> Option<ReplayFilter> {
         // A feed that differs only in its output has a predicate that matches every row.
-        let predicate = self.selector.predicate.clone().filter(|_| self.filter.is_some() || self.conflates())?;
+        let predicate = self.selector.predicate.clone().filter(|_| self.omits_rows() || self.conflates())?;
         Some(match self.selector.conflation.clone() {
             Some(conflation) => Arc::new(ConflatingRowFilter(predicate, conflation)),
             None => predicate,
@@ -199,7 +204,7 @@ impl PubSubSessionHandler {
         if let Some(position) = self.handover.position(id) {
             position.apply_to(&mut target);
         }
-        let RequestTarget { offset, range, filter, conflate, columns, format, heartbeat_s, progress, .. } = target;
+        let RequestTarget { offset, mut range, filter, conflate, columns, format, heartbeat_s, progress, .. } = target;
         let mut selector = feed_selector(
             &mut self.hubs[stream.index as usize],
             filter.as_ref(),
@@ -208,6 +213,11 @@ impl PubSubSessionHandler {
             format,
             self.feed_budget.principal(self.grants.principal(id)),
         )?;
+        let window = range.bind(stream.event_time.as_ref(), offset.is_some(), now_us());
+        if let Some(window) = window.map_err(|error| WebSocketCloseReason::BadRequest { detail: error.to_string() })? {
+            let predicate = selector.predicate.take().map_or_else(CompiledFilter::match_all, Arc::unwrap_or_clone);
+            selector.predicate = Some(Arc::new(predicate.within(window)));
+        }
         if let Some(view) = self.grants.console_view(id) {
             view.apply_to(&mut selector)?;
         }
@@ -349,6 +359,7 @@ impl PubSubSessionHandler {
             replay: replay.map(|(start, end)| (start, reported_end(end))),
             filter: session.filter.as_deref(),
             conflate: session.conflate.as_ref().map(|conflate| (conflate.columns.as_slice(), conflate.every_ms)),
+            since_us: session.since_us(),
             until_us: session.range.as_ref().and_then(|range| range.until_us),
             snapshot: session.range.as_ref().and_then(|range| range.summary),
             format: if session.selector.output.is_arrow() { WireFormat::Arrow } else { WireFormat::Json },

@@ -59,9 +59,10 @@ mod owner;
 pub use codec::{
     FileNameFormat, JsonToParquetWriter, LogColumnStats, LogStatistics, ParquetCodecError, ParquetRow,
     ParquetRowReader, ParquetRowRemovalResult, ParquetSource, ParquetWriteOptions, RangeReader, RowGroupLayout,
-    SequentialReader, StagedParquetFile, StatisticValue, StoredLayout, TEMP_FILE_SUFFIX, TableFileNames,
-    first_offset_after, log_statistics, merge_files, read_arrow_bytes, read_data_file, read_manifest_parquet,
-    read_offset_ranges, read_parquet_metadata, rewrite_without_rows, write_manifest_parquet,
+    RowGroupTimeBounds, SequentialReader, StagedParquetFile, StatisticValue, StoredLayout, TEMP_FILE_SUFFIX,
+    TableFileNames, first_offset_after, log_statistics, merge_files, read_arrow_bytes, read_data_file,
+    read_manifest_parquet, read_offset_ranges, read_parquet_metadata, read_time_bounds, rewrite_without_rows,
+    write_manifest_parquet,
 };
 pub use data_file::{ColumnStats, DataFile, UNKNOWN_TIMESTAMPS, first_missing_offsets, first_offset_outside};
 pub use iceberg_table::{

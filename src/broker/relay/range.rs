@@ -9,7 +9,7 @@ use streamcast_client::SubscriberMessage;
 use streamcast_journal::StoredRow;
 use streamcast_proto::{DecodedCloseReason, InvalidRange, RangeParams, RangeStart, TimeBound};
 use streamcast_seek::{
-    LatestSnapshot, RangeRequest, RangeResolver, ResolvedRange, SeekError, SeekFuture, SnapshotBuilder,
+    LatestSnapshot, RangeRequest, RangeResolver, ResolvedRange, SeekError, SeekFuture, SnapshotBuilder, SnapshotPage,
 };
 use streamcast_sys::{MemoryConsumer, now_us};
 
@@ -71,7 +71,7 @@ impl RelayedStream {
         if params.start == Some(RangeStart::Snapshot) {
             let mut snapshot = self.latest(node).await?;
             if let Some(filter) = filter {
-                snapshot = snapshot.filtered(&*filter);
+                snapshot = snapshot.filtered(&*filter, SnapshotPage::ALL).await;
                 check_snapshot_memory(node)?;
             }
             return Ok(ResolvedRange { start: snapshot.end(), snapshot: Some(snapshot), until_us: None, end: None });
@@ -85,7 +85,7 @@ impl RelayedStream {
             None => None,
         };
         let start = match params.start {
-            Some(RangeStart::Since(since)) => Some(RangeStart::Since(TimeBound::At(since.resolve(now_us)))),
+            Some(RangeStart::Since(since)) => Some(RangeStart::Since(since.pinned(since.resolve(now_us)))),
             other => other,
         };
         let start = match (start, offset) {
@@ -95,7 +95,7 @@ impl RelayedStream {
                 let offset = offset.map(|offset| offset_parameter(offset, frontier)).transpose();
                 // The filter affects only the start of `last`.
                 let filter = filter_text.as_deref().filter(|_| matches!(start, Some(RangeStart::Last(_))));
-                let range = RangeParams { start, until: until_us.map(TimeBound::At) };
+                let range = RangeParams { start, until: params.until.map(|until| until.pinned(until.resolve(now_us))) };
                 let request = UpstreamRequest { offset: offset.map_err(SeekError::Refused)?, range, filter };
                 self.find_start(node, request).await?
             }
@@ -109,6 +109,7 @@ impl RelayedStream {
         let start = cursor.next;
         // The server applies `max_replay` to the range, and might refuse another connection that starts at its offset.
         if request.filter.is_none()
+            && (self.served.event_time.is_none() || request.range.since().or(request.range.until).is_none())
             && Some(start) < self.frontier()
             && node.cache.find(self.served.index, start).is_none()
         {

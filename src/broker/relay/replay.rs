@@ -1,6 +1,7 @@
 //! Replays on a relay. Rows that are not cached are fetched upstream, one page at a time per stream, so that replays
 //! near the same offset share them.
 
+use std::ops::Range;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Mutex, Weak};
@@ -9,8 +10,8 @@ use std::time::{Duration, Instant};
 use streamcast_client::SubscriberMessage;
 use streamcast_journal::{PendingPage, ReplaySource};
 use streamcast_proto::{
-    DecodedCloseReason, EncodedFrameBatch, NotReplayableReason, ReplayDecision, ReplayRefusal, ReplayStartPosition,
-    ReplayStartRequest,
+    DecodedCloseReason, EncodedFrameBatch, EventTimeWindow, NotReplayableReason, ReplayDecision, ReplayRefusal,
+    ReplayStartPosition, ReplayStartRequest,
 };
 
 use super::cache::RowSegment;
@@ -88,8 +89,12 @@ impl ReplaySource for RelayReader {
         let node = Arc::clone(&self.0);
         self.spawn(async move {
             let (offsets, requester) = (page.offsets(), page.requester());
+            let window = page.time_window().cloned();
             let segments = match node.stream(page.stream()) {
                 _ if offsets.is_empty() => Ok(Vec::new()),
+                Some(stream) if let Some(window) = &window => {
+                    stream.window_segments_from(&node, offsets.clone(), window).await
+                }
                 Some(stream) => stream.segments_from(&node, offsets.start, requester).await,
                 None => Err(UpstreamError::unavailable("the stream has stopped")),
             };
@@ -289,6 +294,30 @@ impl RelayedStream {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Like [`Self::segments_from`], for a replay by event time. Rows that are not cached are selected upstream, where
+    /// files can be skipped. The result then lacks the other rows, so it is not cached either.
+    async fn window_segments_from(
+        &self,
+        node: &RelayNode,
+        offsets: Range<i64>,
+        window: &EventTimeWindow,
+    ) -> Result<Vec<RowSegment>, UpstreamError> {
+        if let Some(first) = node.cache.find(self.served.index, offsets.start) {
+            return Ok(node.cache.extend(self.served.index, first));
+        }
+        let _permit = node.lookups.acquire().await;
+        node.process.metrics.relay.fetches_total.fetch_add(1, Relaxed);
+        let read = self.group.read_window(self.server.load(Relaxed), &self.served, offsets.start, window).await?;
+        node.process.metrics.relay.fetched_rows_total.fetch_add(read.rows.len() as u64, Relaxed);
+        let end = match read.rows.back().and_then(|row| row.offset) {
+            Some(last) if !read.is_complete => last.cast_signed() + 1,
+            _ => offsets.end,
+        };
+        let mut block = EncodedFrameBatch { end_offset: Some(end), ..EncodedFrameBatch::default() };
+        read.rows.iter().for_each(|row| push_row(&mut block, row));
+        Ok(vec![RowSegment { start: offsets.start, block: Arc::new(block) }])
     }
 
     async fn find_or_fetch(

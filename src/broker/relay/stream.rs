@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use streamcast_client::RowFrame;
 use streamcast_config::StreamConfig;
 use streamcast_journal::RetentionFloor;
-use streamcast_proto::{EncodedFrameBatch, GreetingFrame, OPCODE_TEXT, Schema, push_frame, timestamp_of_frame};
+use streamcast_proto::{
+    EncodedFrameBatch, EventTimeColumn, GreetingFrame, OPCODE_TEXT, Schema, push_frame, timestamp_of_frame,
+};
 use streamcast_session::{ServedStream, SessionInboxMessage, ShardInterest, send_commit};
 use streamcast_streams::{ServedStreamConstructorArgs, served_stream, stream_settings};
 use streamcast_sys::{ChangeSignal, SharedStreamState, UpstreamLinkStatus, now_us};
@@ -69,6 +71,7 @@ impl RelayedStream {
         let mut declared = StreamConfig::new(name, None);
         declared.limits.max_backlog_frames = group.config.max_backlog_frames;
         (declared.slow, declared.group_commit, declared.max_replay) = (group.config.slow, greeting.group_commit, None);
+        let event_time = greeting.time.as_ref().and_then(|name| EventTimeColumn::resolve(name, schema.as_ref()).ok());
         let parts = ServedStreamConstructorArgs { schema, record: None, metadata: None, shared: Arc::new(shared) };
         // Only the thread of the subscriptions changes the table, so the index stays free.
         let (index, settings) = (node.table.current().next_index(), stream_settings(&node.config, &declared));
@@ -76,6 +79,7 @@ impl RelayedStream {
             journal_id: frontier.map(|_| index),
             stream_id: greeting.stream_id.clone(),
             metadata: greeting.metadata.clone().zip(greeting.metadata_hint.clone()),
+            event_time,
             floor: progress.log_start,
             first_offset_fitting: progress.schema_start,
             retention_floor: RetentionFloor::new(progress.retention_floor.unwrap_or_default()),
@@ -130,6 +134,7 @@ impl RelayedStream {
         // Equal schemas can list their columns in another order, which `==` ignores.
         let schema_text = |greeting: &GreetingFrame| greeting.schema.as_ref().map(ToString::to_string);
         (own.durable, &own.stream_id, &own.metadata) == (greeting.durable, &greeting.stream_id, &greeting.metadata)
+            && own.time == greeting.time
             && schema_text(own) == schema_text(greeting)
     }
 

@@ -5,17 +5,24 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use streamcast_api::UpstreamTrust;
 use streamcast_client::{
-    ClientError, ConnectionOptions, ControlApiClient, StreamAddress, SubscriberConnection, SubscriberMessage,
-    TlsTrustStore, percent_encode,
+    ClientError, ConnectionOptions, ControlApiClient, FirstRows, StreamAddress, SubscriberConnection,
+    SubscriberMessage, TlsTrustStore, percent_encode, read_first_rows,
 };
 use streamcast_config::{BrokerConfig, ConfigErrorKind, ConfigKey, ConfigValueError, RelayConfig};
-use streamcast_proto::{DecodedCloseReason, GreetingFrame, RangeParams, ReceivedCloseFrame, StreamProgress};
+use streamcast_proto::{
+    DecodedCloseReason, EventTimeWindow, GreetingFrame, RangeParams, RangeStart, ReceivedCloseFrame, StreamProgress,
+    TimeBound,
+};
+use streamcast_session::ServedStream;
 use tokio::time::timeout;
 
 use crate::broker::error::BrokerError;
 
 /// Size of the messages that a relay accepts even if its own `max_row_bytes` is lower.
 const MIN_MESSAGE_LIMIT_BYTES: usize = 64 << 20;
+
+/// Number of rows that one request by event time fetches: about one replay page.
+const WINDOW_PAGE_ROWS: usize = 2_000;
 
 /// Failure of a request to the upstream servers.
 #[derive(Debug, thiserror::Error)]
@@ -157,16 +164,41 @@ impl UpstreamGroup {
         stream: &str,
         request: UpstreamRequest<'_>,
     ) -> Result<UpstreamConnection, UpstreamError> {
-        let base = self.config.upstream[server].replacen("http", "ws", 1);
-        let mut address = StreamAddress::parse(&format!("{base}/{}?progress", percent_encode(stream)))?;
-        address.range = request.range;
-        let (address, offset) = (address.with_token(self.token().await?), request.offset.map(i64::unsigned_abs));
+        let address = self.address(server, stream, request.range).await?;
+        let offset = request.offset.map(i64::unsigned_abs);
         let mut inner = SubscriberConnection::open(&address, &self.options, offset, request.filter).await?;
         let SubscriberMessage::Progress(progress) = inner.next_message().await? else {
             return Err(UpstreamError::unavailable("no progress message follows the greeting"));
         };
         let max_silence = (self.config.upstream.len() > 1).then(|| self.max_silence());
         Ok(UpstreamConnection { inner, server, progress, timeout: self.config.timeout, max_silence })
+    }
+
+    async fn address(&self, server: usize, stream: &str, range: RangeParams) -> Result<StreamAddress, UpstreamError> {
+        let base = self.config.upstream[server].replacen("http", "ws", 1);
+        let mut address = StreamAddress::parse(&format!("{base}/{}?progress", percent_encode(stream)))?;
+        address.range = range;
+        // The relay has refused any other request with both `since` and an offset.
+        address.has_event_time = true;
+        Ok(address.with_token(self.token().await?))
+    }
+
+    /// Reads the first rows from `offset` on that are in `window`, over HTTP from the server with the index `server`.
+    /// Unlike a replay, that tells when no further row is stored.
+    pub(super) async fn read_window(
+        &self,
+        server: usize,
+        stream: &ServedStream,
+        offset: i64,
+        window: &EventTimeWindow,
+    ) -> Result<FirstRows, UpstreamError> {
+        let range = RangeParams {
+            start: window.since_ns.map(TimeBound::from_nanos).map(RangeStart::Since),
+            until: window.until_ns.map(TimeBound::from_nanos),
+        };
+        let address = self.address(server, &stream.name, range).await?;
+        let stream_id = stream.stream_id.as_deref().unwrap_or_default();
+        Ok(read_first_rows(&address, &self.options.trust, stream_id, offset.unsigned_abs(), WINDOW_PAGE_ROWS).await?)
     }
 
     /// Reads the bearer token. The file is read for each connection, so that it can be replaced at any time.

@@ -82,6 +82,8 @@ enum ListedState {
         run_after: Option<u64>,
         is_greeted: bool,
         next_offset: Option<i64>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        since_us: Option<i64>,
         until_us: Option<i64>,
     },
 }
@@ -93,7 +95,7 @@ impl ListedState {
             ExportedState::Closing => return (Self::Closing {}, [].as_slice()),
             ExportedState::Open(session) => session,
         };
-        let SessionPosition { next_offset, until_us } = session.position.unwrap_or_default();
+        let SessionPosition { next_offset, since_us, until_us } = session.position.unwrap_or_default();
         let listed = Self::SessionV1 {
             peer,
             client: session.client,
@@ -102,6 +104,7 @@ impl ListedState {
             run_after: session.run.after,
             is_greeted: session.position.is_some(),
             next_offset,
+            since_us,
             until_us,
         };
         (listed, session.target.as_slice())
@@ -111,10 +114,20 @@ impl ListedState {
         match self {
             Self::Accepted { peer } => (ExportedState::Accepted, peer),
             Self::Closing {} => (ExportedState::Closing, None),
-            Self::SessionV1 { peer, client, principal, run_id, run_after, is_greeted, next_offset, until_us } => {
+            Self::SessionV1 {
+                peer,
+                client,
+                principal,
+                run_id,
+                run_after,
+                is_greeted,
+                next_offset,
+                since_us,
+                until_us,
+            } => {
                 let run = PublisherProcessIdentity { id: run_id, after: run_after };
                 let principal = principal.map(|identity| *identity);
-                let position = is_greeted.then_some(SessionPosition { next_offset, until_us });
+                let position = is_greeted.then_some(SessionPosition { next_offset, since_us, until_us });
                 (ExportedState::Open(Box::new(ExportedSession { target, run, principal, client, position })), peer)
             }
         }
@@ -202,9 +215,10 @@ mod tests {
     }
 
     fn any_state() -> impl Strategy<Value = ExportedState> {
-        let session = any::<(Vec<u8>, u64, Option<u64>, bool, Option<IpAddr>, Option<(Option<i64>, Option<i64>)>)>();
+        let session = any::<(Vec<u8>, u64, Option<u64>, bool, Option<IpAddr>, Option<[Option<i64>; 3]>)>();
         let open = session.prop_map(|(target, id, after, has_principal, client, position)| {
-            let position = position.map(|(next_offset, until_us)| SessionPosition { next_offset, until_us });
+            let position =
+                position.map(|[next_offset, since_us, until_us]| SessionPosition { next_offset, since_us, until_us });
             let (run, principal) =
                 (PublisherProcessIdentity { id, after }, has_principal.then(PrincipalIdentity::public));
             ExportedState::Open(Box::new(ExportedSession { target, run, principal, client, position }))
@@ -272,7 +286,7 @@ mod tests {
             run: PublisherProcessIdentity { id: 7, after: None },
             principal: Some(PrincipalIdentity::public()),
             client: None,
-            position: Some(SessionPosition { next_offset: Some(5), until_us: None }),
+            position: Some(SessionPosition { next_offset: Some(5), since_us: None, until_us: None }),
         };
         assert_eq!((&*header.summary.id, &connections[0].state), ("u", &ExportedState::Open(Box::new(expected))));
         for fd in [-1, 2, 3] {

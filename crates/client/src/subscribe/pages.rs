@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use streamcast_proto::{ConflationKey, GreetingFrame, RowFieldIndex, Schema, json};
 
 use super::connection::RowFrame;
-use crate::address::StreamAddress;
+use crate::address::{PAGE_ROWS, StreamAddress};
 use crate::control::{ControlApiClient, RawHttpResponse};
 use crate::error::{ClientError, HttpStatusError};
 use crate::tls::TlsTrustStore;
@@ -69,10 +69,10 @@ impl HttpRowPageReader {
         filter: Option<&str>,
     ) -> Result<Self, ClientError> {
         let columns = address.columns_parameter().map(|columns| format!("&{columns}")).unwrap_or_default();
-        let until = address.range.until.map(|time| format!("&until={time}")).unwrap_or_default();
+        let range: String = address.continued_range().query().map(|parameter| format!("&{parameter}")).collect();
         Ok(Self {
             control: ControlApiClient::for_address(address.clone(), trust)?,
-            target: StreamAddress::page_target(id, filter) + &columns + &until,
+            target: StreamAddress::page_target(id, filter) + &columns + &range,
             fetch: None,
             rows: VecDeque::new(),
             next: Some(format!("offset={offset}")),
@@ -162,6 +162,35 @@ impl HttpRowPageReader {
         self.next = next;
         Ok(())
     }
+}
+
+/// The first rows of a read over HTTP.
+#[derive(Debug)]
+pub struct FirstRows {
+    /// The rows, in offset order. There is at least one unless `is_complete`.
+    pub rows: VecDeque<RowFrame>,
+    /// Whether the read has no further rows below the stream's current end.
+    pub is_complete: bool,
+}
+
+/// Reads up to `limit` rows from `offset` on that are in the time range of `address`, from the stream with the UUID
+/// `stream_id`. Unlike a replay, this is not subject to `max_replay`.
+///
+/// # Errors
+/// [`ClientError`] if the broker is unreachable or rejects the request.
+pub async fn read_first_rows(
+    address: &StreamAddress,
+    trust: &TlsTrustStore,
+    stream_id: &str,
+    offset: u64,
+    limit: usize,
+) -> Result<FirstRows, ClientError> {
+    let mut reader = HttpRowPageReader::new(address, trust, stream_id, (offset, u64::MAX), None)?;
+    reader.target = reader.target.replacen(&format!("limit={PAGE_ROWS}"), &format!("limit={limit}"), 1);
+    while reader.rows.is_empty() && reader.next.is_some() {
+        reader.fetch_page().await?;
+    }
+    Ok(FirstRows { rows: reader.rows, is_complete: reader.next.is_none() })
 }
 
 /// Keeps only the last row for each value of `key`.

@@ -3,9 +3,7 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use streamcast_proto::{
-    DecodedCloseReason, GreetingFrame, NotReplayableReason, RangeStart, ReceivedCloseFrame, TimeBound,
-};
+use streamcast_proto::{DecodedCloseReason, GreetingFrame, NotReplayableReason, RangeStart, ReceivedCloseFrame};
 
 use super::connection::{RowFrame, SubscriberConnection};
 use super::pages::HttpRowPageReader;
@@ -48,6 +46,10 @@ impl ResumingSubscriberOptions {
         subscription.close().await;
         check_stream_id(self.stream_id.as_deref(), &greeting).map(|()| greeting)
     }
+}
+
+fn now_us() -> i64 {
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_micros() as i64)
 }
 
 /// Event yielded by a [`ResumingSubscriber`].
@@ -255,6 +257,13 @@ impl ResumingSubscriber {
 
     async fn connect(&mut self) -> Result<SubscriberEvent, ClientError> {
         self.wait_for_retry().await;
+        // Whether `since` applies beside a saved offset depends on the stream.
+        if !self.has_connected && self.next.is_some() && self.options.address.range.since().is_some() {
+            match self.options.fetch_greeting().await {
+                Ok(greeting) => self.pin_range(&greeting),
+                Err(error) => return self.on_error(error),
+            }
+        }
         let ResumingSubscriberOptions { address, connection, filter, .. } = &self.options;
         let opened = SubscriberConnection::open(address, connection, self.next, filter.as_deref()).await;
         match opened.and_then(|subscription| self.accept_subscription(subscription)) {
@@ -273,7 +282,7 @@ impl ResumingSubscriber {
             Ok(greeting) => greeting,
             Err(error) => return self.on_error(error),
         };
-        self.pin_until(&greeting);
+        self.pin_range(&greeting);
         let ResumingSubscriberOptions { address, connection, filter, .. } = &self.options;
         // HTTP reads return JSON, so they cannot continue an Arrow subscription.
         let is_too_old = matches!(refusal.kind, DecodedCloseReason::NotReplayable(NotReplayableReason::TooOld { .. }))
@@ -334,7 +343,7 @@ impl ResumingSubscriber {
         {
             return Err(ClientError::Protocol(format!("the replay starts at offset {start}, requested {requested}")));
         }
-        self.pin_until(&greeting);
+        self.pin_range(&greeting);
         if let Some(summary) = greeting.snapshot {
             let snapshot = self.snapshot.get_or_insert_default();
             (snapshot.remaining_rows, snapshot.end_offset) = (summary.rows, summary.end_offset);
@@ -349,10 +358,18 @@ impl ResumingSubscriber {
         Ok(greeting)
     }
 
-    /// Replaces a relative `until` by the time that the broker made of it, so that a reconnect keeps the same end.
-    fn pin_until(&mut self, greeting: &GreetingFrame) {
-        let until = &mut self.options.address.range.until;
-        *until = greeting.until.map(TimeBound::At).or(*until);
+    /// Replaces relative times by those that the broker made of them, so that a reconnect keeps the same range.
+    fn pin_range(&mut self, greeting: &GreetingFrame) {
+        let address = &mut self.options.address;
+        if !self.has_connected {
+            address.has_event_time = greeting.time.is_some();
+        }
+        let range = &mut address.range;
+        range.until = range.until.map(|until| greeting.until.map_or(until, |until_us| until.pinned(until_us)));
+        if let Some(since) = range.since().filter(|_| address.has_event_time) {
+            let since_us = greeting.since.unwrap_or_else(|| since.resolve(now_us()));
+            range.start = Some(RangeStart::Since(since.pinned(since_us)));
+        }
     }
 
     fn end_snapshot_if_complete(&mut self) {

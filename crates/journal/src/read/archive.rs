@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use arrow::array::RecordBatch;
+use streamcast_proto::EventTimeWindow;
 
 /// A [`RowArchive`] could not be read. The message is passed on to the replay that needed the rows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
@@ -23,6 +24,16 @@ pub trait RowVisitor {
     /// Receives the offset, timestamp in microseconds and canonical JSON of a row. Returns false to end the read before
     /// this row.
     fn row(&mut self, offset: i64, ts_us: i64, json: &[u8]) -> bool;
+
+    /// The event times of the wanted rows. The archive may pass the offsets of other rows to [`RowVisitor::skip`].
+    fn time_window(&self) -> Option<&EventTimeWindow> {
+        None
+    }
+
+    /// Receives offsets whose rows are all outside the window. Returns false to end the read before them.
+    fn skip(&mut self, _offsets: Range<i64>) -> bool {
+        true
+    }
 
     /// Whether the archive may pass rows to [`RowVisitor::batch`] instead.
     fn accepts_batches(&self) -> bool {

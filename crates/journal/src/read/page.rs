@@ -5,7 +5,9 @@ use std::ops::Range;
 use arrow::array::{AsArray as _, RecordBatch};
 use arrow::datatypes::Int64Type;
 use rusqlite::{Connection, OptionalExtension as _};
-use streamcast_proto::{LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartRequest, resolve_replay};
+use streamcast_proto::{
+    EventTimeWindow, LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartRequest, resolve_replay,
+};
 use streamcast_sys::throttle;
 
 use super::archive::{ArchiveReadError, RowArchive, RowVisitor};
@@ -17,6 +19,9 @@ use crate::storage::{database, holes};
 
 /// Maximum rows scanned per page, so that a filter that matches nothing cannot monopolise a reader.
 const MAX_SCANNED_ROWS: u64 = 50_000;
+
+/// Number of scanned rows that a skipped file counts as, because its footer may have to be fetched.
+const ROWS_PER_SKIP: u64 = 1_000;
 
 /// Maximum bytes of rows scanned per page.
 pub(crate) const MAX_SCANNED_BYTES: usize = 4 << 20;
@@ -415,6 +420,19 @@ impl<E: PageEncoder> RowVisitor for ReplayPageBuilder<'_, E> {
             throttle();
         }
         true
+    }
+
+    fn time_window(&self) -> Option<&EventTimeWindow> {
+        self.query.filter?.time_window()
+    }
+
+    fn skip(&mut self, offsets: Range<i64>) -> bool {
+        let continues = self.has_capacity() && self.skip_to(offsets.start);
+        if continues {
+            self.next = offsets.end;
+            self.scanned_rows += ROWS_PER_SKIP;
+        }
+        continues
     }
 
     fn accepts_batches(&self) -> bool {

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use streamcast_proto::{CompiledFilter, ConflationKey};
+use streamcast_proto::{CompiledFilter, ConflationKey, EventTimeWindow};
 
 use super::encoder::{PageEncoder, RowPage};
 
@@ -19,6 +19,11 @@ pub trait RowMatcher: Send + Sync {
         None
     }
 
+    /// The event times outside which no row passes. Files and row groups without such times are not read.
+    fn time_window(&self) -> Option<&EventTimeWindow> {
+        self.predicate()?.time_window()
+    }
+
     /// Key columns for conflation. If present, a page may omit rows that a later row with the same key supersedes.
     fn latest_by(&self) -> Option<&ConflationKey> {
         None
@@ -28,6 +33,16 @@ pub trait RowMatcher: Send + Sync {
 impl<F: Fn(&[u8]) -> bool + Send + Sync> RowMatcher for F {
     fn accepts(&self, row: &[u8]) -> bool {
         self(row)
+    }
+}
+
+impl RowMatcher for EventTimeWindow {
+    fn accepts(&self, row: &[u8]) -> bool {
+        self.contains(row)
+    }
+
+    fn time_window(&self) -> Option<&EventTimeWindow> {
+        Some(self)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Weak;
 
-use streamcast_proto::{ReplayDecision, ReplayStartRequest};
+use streamcast_proto::{EventTimeWindow, ReplayDecision, ReplayStartRequest};
 use streamcast_sys::throttle;
 
 use super::encoder::StoredRow;
@@ -42,6 +42,12 @@ impl PendingPage {
         self.0.from..self.0.until
     }
 
+    /// The event times of the requested rows, if the request selects by them.
+    #[must_use]
+    pub fn time_window(&self) -> Option<&EventTimeWindow> {
+        self.0.filter.as_ref()?.time_window()
+    }
+
     /// The cancellation token, which has no strong reference once the requester has gone.
     #[must_use]
     pub fn requester(&self) -> Option<Weak<()>> {
@@ -49,7 +55,7 @@ impl PendingPage {
     }
 
     /// Builds the page and passes it to the requester. `rows` must be all rows from the first requested offset up to
-    /// `end`, in order. Returns the number of rows in the page.
+    /// `end`, in order, or those of them in the time window. Returns the number of rows in the page.
     pub fn complete<'a>(self, rows: impl Iterator<Item = StoredRow<'a>>, end: i64) -> u32 {
         let QueuedPageRequest { stream, from, until, max_bytes, budget, filter, mut job, .. } = self.0;
         let query = ReplayPageQuery { stream, generation: 0, from, until, max_bytes, budget, filter: filter.as_ref() };

@@ -22,6 +22,7 @@ pub(crate) mod settings;
 pub(crate) mod shutdown;
 pub(crate) mod stream_state;
 pub(crate) mod tasks;
+mod time_bounds;
 
 pub(crate) use consistency::newer_files::find_newer_file;
 pub use error::MaintenanceError;

@@ -4,6 +4,7 @@
 //! cached, because the next page usually starts there.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -12,14 +13,15 @@ use arrow::array::AsArray as _;
 use arrow::datatypes::Int64Type;
 use streamcast_columnar::TableLayout;
 use streamcast_journal::{ArchiveReadError, RowArchive, RowVisitor, UnreadableRows};
-use streamcast_proto::{ColumnHistory, DiagnosticDisplayExt as _, split_s3_uri};
-use streamcast_table::{ParquetCodecError, ParquetRowReader};
+use streamcast_proto::{ColumnHistory, DiagnosticDisplayExt as _, EventTimeWindow, split_s3_uri};
+use streamcast_table::{ParquetCodecError, ParquetRowReader, read_time_bounds};
 use tokio::runtime::Handle;
 
 use super::context::SharedMaintenanceResources;
 use super::file_source::open_source;
 use super::replay_history::{FinishedLogPosition, ReplayableLog};
 use super::stream_state::StreamMaintenanceState;
+use super::time_bounds::TimeBoundsCache;
 use crate::catalog::{LogFileListView, ParquetFileEntry};
 
 /// Maximum number of cached replay positions.
@@ -51,6 +53,7 @@ pub(crate) struct ParquetReplayReader {
     context: Arc<SharedMaintenanceResources>,
     /// Runtime that performs object store reads for the blocking reader threads.
     handle: Option<Handle>,
+    time_bounds: TimeBoundsCache,
 }
 
 /// Source of a stream's first archived rows at or above some offset.
@@ -221,7 +224,7 @@ impl ReplayCursorCache {
 
 impl ParquetReplayReader {
     pub(crate) fn new(context: Arc<SharedMaintenanceResources>, handle: Option<Handle>) -> Self {
-        Self { context, handle }
+        Self { context, handle, time_bounds: TimeBoundsCache::default() }
     }
 
     fn view(&self, stream: u32) -> Option<(Arc<StreamMaintenanceState>, Arc<LogFileListView>)> {
@@ -291,6 +294,33 @@ impl ParquetReplayReader {
             }
         }
         Err(failure)
+    }
+
+    /// Divides the offsets of the first file that reaches `from` into those that have no row in `window`, and the run after
+    /// them that may have some. Either can be empty. Returns `None` if there is no such file.
+    fn plan_window(
+        &self,
+        stream: u32,
+        from: i64,
+        window: &EventTimeWindow,
+    ) -> Result<Option<(Range<i64>, Range<i64>)>, String> {
+        let Some((state, source)) = self.locate_file(stream, from)? else { return Ok(None) };
+        let Ok(file) = source.file() else { return Ok(None) };
+        let layout = match &source {
+            ArchivedRows::Finished(FinishedLogPosition::File(log, _)) => log.layout()?,
+            _ => &state.layout,
+        };
+        let first = from.max(source.range().0);
+        let read = || {
+            let source = open_source(&self.context.store, self.handle.as_ref(), file)?;
+            read_time_bounds(source, layout, window.column.name())
+        };
+        let run = match self.time_bounds.next_run(stream, &file.uri, window, first, read) {
+            Ok(run) => run.unwrap_or(file.end..file.end),
+            // Reading the rows finds the successor of a replaced file, or reports the error.
+            Err(_) => first..file.end,
+        };
+        Ok(Some((first..run.start, run)))
     }
 
     fn open(
@@ -378,6 +408,18 @@ impl RowArchive for ParquetReplayReader {
             if from > first && !was_remote && self.is_remote(stream, from) {
                 return Ok(());
             }
+            let mut run_end = i64::MAX;
+            if let Some(window) = visit.time_window() {
+                let Some((skipped, run)) = self.plan_window(stream, from, window)? else { return Ok(()) };
+                if !skipped.is_empty() {
+                    if skipped.start >= until || !visit.skip(skipped.start..skipped.end.min(until)) {
+                        return Ok(());
+                    }
+                    from = skipped.end;
+                    continue;
+                }
+                run_end = run.end;
+            }
             let Some(mut cursor) = self.cursor(stream, from, &mut is_resumed)? else { return Ok(()) };
             let (accepts_batches, coded) =
                 (visit.accepts_batches() && cursor.renames.is_none(), |error: ParquetCodecError| {
@@ -409,6 +451,9 @@ impl RowArchive for ParquetReplayReader {
                 if offset >= until {
                     return Ok(());
                 }
+                if offset >= run_end {
+                    break;
+                }
                 let mut json = row.line;
                 if let Some(renames) = &cursor.renames {
                     respelled.clear();
@@ -422,7 +467,7 @@ impl RowArchive for ParquetReplayReader {
                 cursor.rows.advance();
                 cursor.next = offset + 1;
             }
-            from = from.max(cursor.end);
+            from = from.max(cursor.end.min(run_end));
         }
         Ok(())
     }

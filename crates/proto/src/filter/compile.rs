@@ -12,6 +12,7 @@ use crate::json::JsonValue;
 use crate::row::index;
 use crate::row::index::{RawJsonKeyValue, RowFieldIndex};
 use crate::schema::{ColumnDataType, Schema};
+use crate::stream::event_time::EventTimeWindow;
 
 /// Maximum number of column conditions (terms) in one `where=` filter. It exceeds what fits in the Python server's 8
 /// KiB URL limit.
@@ -53,6 +54,8 @@ pub struct CompiledFilter {
     by_name: HashMap<Box<[u8]>, usize>,
     /// Number of the terms on top-level columns that do not accept null, and so require their column to be present.
     required_terms: usize,
+    /// The event times that a row must have in addition.
+    window: Option<EventTimeWindow>,
     key: String,
 }
 
@@ -120,6 +123,7 @@ impl CompiledFilter {
             by_name: names.enumerate().map(|(at, name)| (name.into(), at)).collect(),
             required_terms: terms[..column_terms].iter().filter(|term| !term.matches_null).count(),
             column_terms,
+            window: None,
             key: key(&terms),
             terms,
         }
@@ -131,6 +135,19 @@ impl CompiledFilter {
         CompiledFilter::from_terms(Vec::new())
     }
 
+    /// Returns the filter that also requires a row's event time to be in `window`.
+    #[must_use]
+    pub fn within(self, window: EventTimeWindow) -> CompiledFilter {
+        let key = format!("{}{:?}{:?}..{:?}", key(&self.terms), window.column.name(), window.since_ns, window.until_ns);
+        CompiledFilter { window: Some(window), key, ..self }
+    }
+
+    /// Returns the window that was added by [`CompiledFilter::within`].
+    #[must_use]
+    pub fn time_window(&self) -> Option<&EventTimeWindow> {
+        self.window.as_ref()
+    }
+
     /// Adapts the filter to the rows of a pre-migration log with `old_schema`.
     ///
     /// A migration preserves a column's type, but may change its binary encoding and the case of its name.
@@ -140,7 +157,7 @@ impl CompiledFilter {
         for term in &mut terms {
             term.adapt_to_earlier_log(old_schema);
         }
-        CompiledFilter::from_terms(terms)
+        self.window.iter().cloned().fold(CompiledFilter::from_terms(terms), CompiledFilter::within)
     }
 
     /// Returns a normalized key for deduplicating the filters of one stream. The order of terms, values and operators
@@ -172,6 +189,7 @@ impl CompiledFilter {
     pub fn matches(&self, row: &[u8]) -> bool {
         self.matches_members(index::members(row))
             && self.terms[self.column_terms..].iter().all(|term| term.matches(term.path.find(row)))
+            && self.is_in_window(row)
     }
 
     /// Returns whether a canonical JSON row matches, using a prebuilt row index. `index` must have been scanned from
@@ -183,9 +201,16 @@ impl CompiledFilter {
         if self.column_terms > LINEAR_SEARCH_MAX_TERMS
             && let Some(members) = index.members(row)
         {
-            return self.matches_members(members) && self.terms[self.column_terms..].iter().all(matches);
+            return self.matches_members(members)
+                && self.terms[self.column_terms..].iter().all(matches)
+                && self.is_in_window(row);
         }
-        self.terms.iter().all(matches)
+        self.terms.iter().all(matches) && self.is_in_window(row)
+    }
+
+    #[inline]
+    fn is_in_window(&self, row: &[u8]) -> bool {
+        self.window.as_ref().is_none_or(|window| window.contains(row))
     }
 
     /// Returns whether a row matches the terms on top-level columns, given its key-value pairs. The keys must be

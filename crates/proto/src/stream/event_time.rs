@@ -1,5 +1,7 @@
 //! Event time: the time at which a row's event happened, read from one of its columns.
 
+use std::ops::RangeInclusive;
+
 use super::roles::{InvalidColumnRole, declared_type};
 use crate::filter::field_path::FieldPath;
 use crate::schema::{ColumnDataType, Schema};
@@ -36,6 +38,12 @@ impl EventTimeColumn {
         self.path.name()
     }
 
+    /// Returns the length of one unit of the column's values in a Parquet file.
+    #[must_use]
+    pub fn unit_ns(&self) -> i64 {
+        self.epoch_unit_ns.unwrap_or(1_000)
+    }
+
     /// Returns the event time of a canonical row in nanoseconds since the Unix epoch, or `None` if it has none.
     #[must_use]
     pub fn read_ns(&self, row: &[u8]) -> Option<i128> {
@@ -44,5 +52,31 @@ impl EventTimeColumn {
             Some(unit_ns) => Some(i128::from(str::from_utf8(value).ok()?.parse::<i64>().ok()?) * i128::from(unit_ns)),
             None => parse_timestamp_nanos(value.strip_prefix(b"\"")?.strip_suffix(b"\"")?).ok(),
         }
+    }
+}
+
+/// The rows that `since` and `until` select on a stream with an event-time column. A row without a time is in no window.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EventTimeWindow {
+    /// The column that holds the times.
+    pub column: EventTimeColumn,
+    /// Inclusive lower bound, in nanoseconds since the Unix epoch.
+    pub since_ns: Option<i128>,
+    /// Exclusive upper bound, in nanoseconds since the Unix epoch.
+    pub until_ns: Option<i128>,
+}
+
+impl EventTimeWindow {
+    /// Returns whether the event time of a canonical row is in the window.
+    #[must_use]
+    pub fn contains(&self, row: &[u8]) -> bool {
+        self.column.read_ns(row).is_some_and(|time_ns| self.overlaps(&(time_ns..=time_ns)))
+    }
+
+    /// Returns whether any of the times is in the window.
+    #[must_use]
+    pub fn overlaps(&self, times_ns: &RangeInclusive<i128>) -> bool {
+        self.since_ns.is_none_or(|since_ns| *times_ns.end() >= since_ns)
+            && self.until_ns.is_none_or(|until_ns| *times_ns.start() < until_ns)
     }
 }

@@ -138,6 +138,12 @@ impl ColumnRoles {
         (!self.unique.is_empty()).then(|| UniqueKey { columns: self.unique.clone(), window_us })
     }
 
+    /// Resolves the event-time column. Returns `None` if there is none, or if it does not fit `schema`.
+    #[must_use]
+    pub fn event_time(&self, schema: Option<&Schema>) -> Option<EventTimeColumn> {
+        EventTimeColumn::resolve(self.time.as_ref()?, schema).ok()
+    }
+
     /// Checks the roles against a stream's schema. A stream without declared columns can only have a key.
     ///
     /// # Errors

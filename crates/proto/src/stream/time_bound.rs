@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::{parse_timestamp_nanos, write_timestamp};
+use crate::{TIMESTAMP_RANGE_MICROS, parse_timestamp_nanos, write_timestamp};
 
 /// Duration units and their length in microseconds.
 const UNITS: [(&str, i64); 8] = [
@@ -29,8 +29,10 @@ const UNITS: [(&str, i64); 8] = [
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimeBound {
-    /// Microseconds since the Unix epoch. Finer digits are rounded up, which selects the same rows as the exact time.
+    /// Microseconds since the Unix epoch.
     At(i64),
+    /// Nanoseconds since the Unix epoch, for a time between two microseconds.
+    AtNanos(i128),
     /// Microseconds before now.
     Ago(i64),
 }
@@ -41,13 +43,43 @@ pub enum TimeBound {
 pub struct InvalidTimeBound;
 
 impl TimeBound {
-    /// Returns the time in microseconds since the Unix epoch, given the current time.
+    /// Returns the time in microseconds since the Unix epoch, given the current time. Finer digits are rounded up, which
+    /// selects the same broker timestamps as the exact time.
     #[must_use]
     pub fn resolve(self, now_us: i64) -> i64 {
         match self {
             Self::At(time_us) => time_us,
+            Self::AtNanos(time_ns) => {
+                let time_us = time_ns.saturating_add(999).div_euclid(1_000);
+                time_us.clamp(i64::MIN.into(), i64::MAX.into()) as i64
+            }
             Self::Ago(age_us) => now_us.saturating_sub(age_us),
         }
+    }
+
+    /// Returns the exact time in nanoseconds since the Unix epoch, given the current time in microseconds.
+    #[must_use]
+    pub fn resolve_ns(self, now_us: i64) -> i128 {
+        match self {
+            Self::AtNanos(time_ns) => time_ns,
+            // A longer duration selects no other rows, and its time could not be written.
+            _ => i128::from(self.resolve(now_us).max(*TIMESTAMP_RANGE_MICROS.start())) * 1_000,
+        }
+    }
+
+    /// Returns the time that is `time_ns` nanoseconds after the Unix epoch.
+    #[must_use]
+    pub fn from_nanos(time_ns: i128) -> Self {
+        match i64::try_from(time_ns / 1_000) {
+            Ok(time_us) if time_ns % 1_000 == 0 => Self::At(time_us),
+            _ => Self::AtNanos(time_ns),
+        }
+    }
+
+    /// Replaces a duration by `resolved_us`, the time that it stood for when a read began. Keeps an absolute time.
+    #[must_use]
+    pub fn pinned(self, resolved_us: i64) -> Self {
+        if let Self::Ago(_) = self { Self::At(resolved_us) } else { self }
     }
 }
 
@@ -59,7 +91,7 @@ impl FromStr for TimeBound {
         if text == "now" {
             return Ok(Self::Ago(0));
         }
-        duration_us(text).map(Self::Ago).or_else(|| timestamp_us(text).map(Self::At)).ok_or(InvalidTimeBound)
+        duration_us(text).map(Self::Ago).or_else(|| timestamp_ns(text).map(Self::from_nanos)).ok_or(InvalidTimeBound)
     }
 }
 
@@ -72,6 +104,11 @@ impl fmt::Display for TimeBound {
                 write_timestamp(&mut text, time_us);
                 f.write_str(&String::from_utf8_lossy(&text))
             }
+            Self::AtNanos(time_ns) => {
+                let nanos = time_ns.rem_euclid(1_000);
+                let whole = Self::At(Self::AtNanos(time_ns.saturating_sub(nanos)).resolve(0)).to_string();
+                write!(f, "{}{nanos:03}Z", whole.trim_end_matches('Z'))
+            }
         }
     }
 }
@@ -83,13 +120,13 @@ fn duration_us(text: &str) -> Option<i64> {
     Some((number.parse::<f64>().ok()? * *unit_us as f64).round() as i64)
 }
 
-fn timestamp_us(text: &str) -> Option<i64> {
+fn timestamp_ns(text: &str) -> Option<i128> {
     let mut text = text.as_bytes().to_vec();
     // URL decoding turns the unescaped `+` of an offset such as `+01:00` into a space.
     if let [.., sign @ b' ', _, _, b':', _, _] = text.as_mut_slice() {
         *sign = b'+';
     }
-    i64::try_from((parse_timestamp_nanos(&text).ok()? + 999).div_euclid(1_000)).ok()
+    parse_timestamp_nanos(&text).ok()
 }
 
 #[cfg(test)]
@@ -107,7 +144,7 @@ mod tests {
             ("1970-01-01T00:00:01Z", TimeBound::At(1_000_000)),
             ("1970-01-01T01:00:01+01:00", TimeBound::At(1_000_000)),
             ("1970-01-01T01:00:01 01:00", TimeBound::At(1_000_000)),
-            ("1970-01-01T00:00:00.000001001Z", TimeBound::At(2)),
+            ("1970-01-01T00:00:00.000001001Z", TimeBound::AtNanos(1_001)),
         ] {
             assert_eq!(text.parse(), Ok(expected), "{text}");
         }

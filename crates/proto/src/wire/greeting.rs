@@ -45,6 +45,10 @@ pub struct BorrowedGreetingFrame<'a> {
     pub conflate: Option<(&'a [String], u32)>,
     /// The subscriber's `columns=` list. Omitted from the JSON if `None`.
     pub columns: Option<&'a RowProjection>,
+    /// Name of the stream's event-time column. Omitted from the JSON if `None`.
+    pub time: Option<&'a str>,
+    /// The `since=` time in microseconds since the Unix epoch, if it selects by event time. Omitted if `None`.
+    pub since_us: Option<i64>,
     /// The `until=` time in microseconds since the Unix epoch. Omitted from the JSON if `None`.
     pub until_us: Option<i64>,
     /// The snapshot that precedes the replay. Omitted from the JSON if `None`.
@@ -131,6 +135,14 @@ impl BorrowedGreetingFrame<'_> {
         }
         if let Some(projection) = self.columns {
             push_names(&mut out, "columns", projection.names());
+        }
+        if let Some(column) = self.time {
+            push_key(&mut out, "time");
+            push_string(&mut out, column);
+        }
+        if let Some(since_us) = self.since_us {
+            push_key(&mut out, "since");
+            push_i64(&mut out, since_us);
         }
         if let Some(until_us) = self.until_us {
             push_key(&mut out, "until");
@@ -231,6 +243,12 @@ pub struct GreetingFrame {
     /// Names of the fields in each row, if the subscriber requested a projection.
     #[serde(default)]
     pub columns: Option<Vec<String>>,
+    /// Name of the stream's event-time column, if it has one (docs/reference/protocol.md#event-time).
+    #[serde(default)]
+    pub time: Option<String>,
+    /// The `since=` time in microseconds since the Unix epoch, if it selects by event time.
+    #[serde(default)]
+    pub since: Option<i64>,
     /// The `until=` time in microseconds since the Unix epoch, if the subscription has one.
     #[serde(default)]
     pub until: Option<i64>,

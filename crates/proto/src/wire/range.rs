@@ -1,12 +1,13 @@
 //! The parameters that select rows by time, count or key: `since`, `until`, `last` and `snapshot`
 //! (docs/reference/protocol.md#time-ranges). They are the same for WebSocket subscriptions and HTTP reads.
 
+use crate::stream::event_time::{EventTimeColumn, EventTimeWindow};
 use crate::stream::time_bound::TimeBound;
 
 /// A start position other than an offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RangeStart {
-    /// `since=`: the first row whose timestamp is at or after this time.
+    /// `since=`: the first row whose timestamp is at or after this time, or every row whose event time is.
     Since(TimeBound),
     /// `last=`: this many rows before the end.
     Last(u64),
@@ -80,6 +81,14 @@ impl RangeParams {
         range.check(has_offset).map(|()| range)
     }
 
+    /// Like [`RangeParams::parse`], but leaves it to [`RangeParams::bind`] whether `since` can have an offset.
+    ///
+    /// # Errors
+    /// [`InvalidRange`] for an invalid value or combination.
+    pub fn parse_request<'a>(get: impl Fn(&str) -> Option<&'a str>, has_offset: bool) -> Result<Self, InvalidRange> {
+        Self::parse(&get, has_offset && get("since").is_none())
+    }
+
     /// Checks that the parameters can be combined with each other and, if `has_offset`, with an offset.
     ///
     /// # Errors
@@ -90,6 +99,36 @@ impl RangeParams {
             Some(RangeStart::Snapshot) if self.until.is_some() => Err(InvalidRange::SnapshotUntil),
             _ => Ok(()),
         }
+    }
+
+    /// Returns the `since` time, if there is one.
+    #[must_use]
+    pub fn since(&self) -> Option<TimeBound> {
+        if let Some(RangeStart::Since(since)) = self.start { Some(since) } else { None }
+    }
+
+    /// Applies the parameters to a stream. If that has an event-time `column`, `since` and `until` select rows instead of
+    /// offsets: this makes them absolute, and returns their window.
+    ///
+    /// # Errors
+    /// [`InvalidRange`] if the window is reversed, or if `since` has an offset on a stream without event time.
+    pub fn bind(
+        &mut self,
+        column: Option<&EventTimeColumn>,
+        has_offset: bool,
+        now_us: i64,
+    ) -> Result<Option<EventTimeWindow>, InvalidRange> {
+        let since_ns = self.since().map(|since| since.resolve_ns(now_us));
+        let until_ns = self.until.map(|until| until.resolve_ns(now_us));
+        let Some(column) = column.filter(|_| since_ns.or(until_ns).is_some()) else {
+            return if has_offset && since_ns.is_some() { Err(InvalidRange::SeveralStarts) } else { Ok(None) };
+        };
+        if since_ns.zip(until_ns).is_some_and(|(since_ns, until_ns)| since_ns > until_ns) {
+            return Err(InvalidRange::Reversed);
+        }
+        self.start = since_ns.map(TimeBound::from_nanos).map(RangeStart::Since).or(self.start);
+        self.until = until_ns.map(TimeBound::from_nanos);
+        Ok(Some(EventTimeWindow { column: column.clone(), since_ns, until_ns }))
     }
 
     /// Whether none of the parameters is given.

@@ -257,7 +257,7 @@ impl QueryParameters {
             return Err(format!("publish cannot be combined with {name}"));
         }
         let get = |name: &str| self.range.iter().rfind(|(key, _)| key == name).map(|(_, value)| value.as_str());
-        RangeParams::parse(get, self.offset.is_some()).map_err(|error| error.to_string())
+        RangeParams::parse_request(get, self.offset.is_some()).map_err(|error| error.to_string())
     }
 
     fn heartbeat_s(&self) -> Result<Option<u8>, String> {

@@ -7,6 +7,7 @@
 //! of all that.
 
 use std::io::{self, Read as _, Write as _};
+use std::ops::Range;
 use std::path::Path;
 
 use streamcast_sys::nofollow_options;
@@ -18,20 +19,33 @@ pub(super) struct IndexCheckpoint {
     pub(super) earliest: i64,
     /// Exclusive end of the offsets that the index covers.
     pub(super) end: i64,
-    /// For each key, the offsets of its latest and of its first row, in ascending order.
-    pub(super) keys: Vec<(i64, i64)>,
+    /// The keys in any order. [`IndexCheckpoint::read`] orders them by the offsets of their latest rows.
+    pub(super) keys: Vec<KeyOffsets>,
 }
 
-/// Returns the header for a stream's UUID and key columns. A file with another header is ignored.
-pub(super) fn header(stream_id: &str, columns: &[String]) -> Vec<u8> {
-    format!("streamcast key index 1\n{stream_id}\n{}\n", columns.join(",")).into_bytes()
+/// The offsets of one key's rows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct KeyOffsets {
+    pub(super) latest: i64,
+    /// Includes all rows of the key.
+    pub(super) span: Range<i64>,
+}
+
+/// Returns the header for a stream's UUID, key columns and event-time column. A file with another header is ignored.
+pub(super) fn header(stream_id: &str, columns: &[String], time: Option<&str>) -> Vec<u8> {
+    format!("streamcast key index 2\n{stream_id}\n{columns:?}\n{time:?}\n").into_bytes()
 }
 
 impl IndexCheckpoint {
     fn encode(&self, header: &[u8]) -> Vec<u8> {
-        let pairs = std::iter::once((self.earliest, self.end)).chain(self.keys.iter().copied());
-        let mut bytes = header.to_vec();
-        bytes.extend(pairs.flat_map(<[i64; 2]>::from).flat_map(i64::to_le_bytes));
+        let mut bytes = Vec::with_capacity(header.len() + size_of::<KeyOffsets>() * (self.keys.len() + 1));
+        bytes.extend_from_slice(header);
+        bytes.extend_from_slice([self.earliest.to_le_bytes(), self.end.to_le_bytes()].as_flattened());
+        for KeyOffsets { latest, span } in &self.keys {
+            bytes.extend_from_slice(
+                [latest.to_le_bytes(), span.start.to_le_bytes(), span.end.to_le_bytes()].as_flattened(),
+            );
+        }
         bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
         bytes
     }
@@ -40,10 +54,12 @@ impl IndexCheckpoint {
         let (content, checksum) = bytes.split_last_chunk()?;
         let body = content.strip_prefix(header).filter(|_| crc32fast::hash(content).to_le_bytes() == *checksum)?;
         let mut values = body.as_chunks().0.iter().copied().map(i64::from_le_bytes);
-        let mut pairs = std::iter::from_fn(|| values.next().zip(values.next()));
-        let (earliest, end) = pairs.next()?;
-        let keys: Vec<_> = pairs.collect();
-        let is_valid = keys.is_sorted() && keys.iter().all(|(latest, _)| (earliest..end).contains(latest));
+        let earliest = values.next()?;
+        let end = values.next()?;
+        let next_key = || Some(KeyOffsets { latest: values.next()?, span: values.next()?..values.next()? });
+        let mut keys: Vec<_> = std::iter::from_fn(next_key).collect();
+        keys.sort_unstable_by_key(|key| key.latest);
+        let is_valid = keys.iter().all(|key| (earliest..end).contains(&key.latest));
         is_valid.then_some(Self { earliest, end, keys })
     }
 
@@ -74,11 +90,13 @@ mod tests {
             latest in prop::collection::btree_set(1_i64..1_000, 0..20),
             damaged in any::<prop::sample::Index>(),
         ) {
-            let checkpoint = IndexCheckpoint { earliest: 1, end: 1_000, keys: latest.iter().map(|it| (*it, 1)).collect() };
-            let own = header("id", &["a".to_owned()]);
+            let keys = latest.into_iter().map(|latest| KeyOffsets { latest, span: 1..latest + 1 }).collect();
+            let checkpoint = IndexCheckpoint { earliest: 1, end: 1_000, keys };
+            let own = header("id", &["a".to_owned()], None);
             let mut bytes = checkpoint.encode(&own);
             prop_assert_eq!(IndexCheckpoint::decode(&bytes, &own), Some(checkpoint));
-            prop_assert_eq!(IndexCheckpoint::decode(&bytes, &header("id", &["b".to_owned()])), None);
+            prop_assert_eq!(IndexCheckpoint::decode(&bytes, &header("id", &["b".to_owned()], None)), None);
+            prop_assert_eq!(IndexCheckpoint::decode(&bytes, &header("id", &["a".to_owned()], Some("at"))), None);
             let at = damaged.index(bytes.len());
             prop_assert_eq!(IndexCheckpoint::decode(&bytes[..at], &own), None);
             bytes[at] ^= 1;

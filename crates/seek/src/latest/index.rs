@@ -8,12 +8,12 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use streamcast_journal::ReplayFilter;
-use streamcast_proto::{ConflationKey, Schema};
+use streamcast_proto::{ConflationKey, EventTimeColumn, Schema};
 use streamcast_sys::{MemoryConsumer, SharedStreamState, spawn_blocking};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, oneshot};
 
 use super::checkpoint::{IndexCheckpoint, header};
-use super::snapshot::LatestSnapshot;
+use super::snapshot::{LatestSnapshot, SnapshotPage};
 use super::table::LatestRowTable;
 use crate::error::SeekError;
 use crate::log::StreamLog;
@@ -43,6 +43,8 @@ pub struct KeyIndexSpec {
     pub columns: Vec<String>,
     /// `columns`, resolved against `schema`.
     pub key: ConflationKey,
+    /// The event-time column, which decides which row of a key is the latest.
+    pub time: Option<EventTimeColumn>,
     /// The stream's directory in the data root, for the checkpoint.
     pub directory: PathBuf,
     /// Maximum number of keys.
@@ -82,55 +84,44 @@ impl KeyIndex {
         Self { spec: Arc::new(spec), memory: Arc::default(), state: Arc::default() }
     }
 
-    /// Names of the key columns.
-    #[must_use]
-    pub fn columns(&self) -> &[String] {
-        &self.spec.columns
-    }
-
-    /// Returns the latest rows that match `filter`, as of an end offset that includes all rows committed before the
-    /// call.
+    /// Returns the latest rows, as of an end offset that includes all rows committed before the call. With a `filter`, it
+    /// has only the matching rows of `page`.
     pub(crate) async fn snapshot(
         self: Arc<Self>,
         log: &StreamLog,
         filter: Option<ReplayFilter>,
+        page: SnapshotPage,
     ) -> Result<Arc<LatestSnapshot>, SeekError> {
         let (requested_at, own_log) = (Instant::now(), log.clone());
+        let is_filtered = filter.is_some();
         let mut state = Arc::clone(&self.state).lock_owned().await;
         // A separate task, so that a long first build continues if the client gives up.
-        let task = log.seek.runtime.spawn(async move {
+        let task = log.seek.snapshot_runtime.spawn(async move {
             if state.refreshed_at.is_none_or(|at| at < requested_at) {
                 self.refresh(&mut state, &own_log).await?;
             }
-            self.collect(&mut state, filter)
+            self.share(&mut state, is_filtered)
         });
-        task.await.unwrap_or(Err(SeekError::Stopping))
+        let all = task.await.unwrap_or(Err(SeekError::Stopping))?;
+        let Some(filter) = filter else { return Ok(all) };
+        let (reply, filtered) = oneshot::channel();
+        // Sending fails only if the request was cancelled.
+        let _task = log.seek.spawn_snapshot_work(async move { drop(reply.send(all.filtered(&*filter, page).await)) });
+        filtered.await.map_err(|_| SeekError::Stopping)
     }
 
-    fn collect(
-        &self,
-        state: &mut KeyIndexState,
-        filter: Option<ReplayFilter>,
-    ) -> Result<Arc<LatestSnapshot>, SeekError> {
+    /// Returns the unfiltered snapshot of the table, unless that or its filtered copy would take too much memory.
+    fn share(&self, state: &mut KeyIndexState, is_filtered: bool) -> Result<Arc<LatestSnapshot>, SeekError> {
         let table = state.table.as_ref().ok_or(SeekError::Busy)?;
         let shared = state.shared.upgrade();
-        if (shared.is_none() || filter.is_some())
+        if (shared.is_none() || is_filtered)
             && self.memory.load(Relaxed) > table.bytes.saturating_add(self.spec.max_bytes)
         {
             return Err(SeekError::Busy);
         }
-        let Some(filter) = filter else {
-            let all = shared.unwrap_or_else(|| self.sorted(table, |_| true));
-            state.shared = Arc::downgrade(&all);
-            return Ok(all);
-        };
-        Ok(self.sorted(table, |row| filter.accepts(row)))
-    }
-
-    fn sorted(&self, table: &LatestRowTable, accepts: impl Fn(&[u8]) -> bool) -> Arc<LatestSnapshot> {
-        let mut rows: Vec<_> = table.rows().filter(|row| accepts(&row.json)).cloned().collect();
-        rows.sort_unstable_by_key(|row| row.offset);
-        LatestSnapshot::new(rows, table.end, &self.memory)
+        let all = shared.unwrap_or_else(|| LatestSnapshot::new(table.rows.clone(), table.end, &self.memory));
+        state.shared = Arc::downgrade(&all);
+        Ok(all)
     }
 
     /// Starts a task that advances the index and writes a checkpoint, if either is due and no refresh is running.
@@ -144,7 +135,7 @@ impl KeyIndex {
         if is_paused || !(is_behind || is_checkpoint_due) {
             return;
         }
-        seek.runtime.spawn(async move {
+        seek.snapshot_runtime.spawn(async move {
             if self.refresh(&mut state, &log).await.is_err() || !is_checkpoint_due {
                 return;
             }
@@ -161,7 +152,8 @@ impl KeyIndex {
     }
 
     fn checkpoint_file(&self) -> (PathBuf, Vec<u8>) {
-        (self.spec.directory.join(CHECKPOINT_FILE), header(&self.spec.stream_id, &self.spec.columns))
+        let time = self.spec.time.as_ref().map(EventTimeColumn::name);
+        (self.spec.directory.join(CHECKPOINT_FILE), header(&self.spec.stream_id, &self.spec.columns, time))
     }
 
     /// Brings the table up to the stream's end offset, and records the outcome in the state and the metrics.
@@ -192,7 +184,7 @@ impl KeyIndex {
             }
         }
         let metrics = &log.shared.metrics.key_index;
-        metrics.keys.store(state.table.as_ref().map_or(0, |table| table.rows().len() as u64), Relaxed);
+        metrics.keys.store(state.table.as_ref().map_or(0, |table| table.rows.len() as u64), Relaxed);
         metrics.bytes.store(state.table.as_ref().map_or(0, |table| table.bytes), Relaxed);
         metrics.over_limit.store(state.overflow.is_some().into(), Relaxed);
         result

@@ -2,5 +2,6 @@
 
 mod checkpoint;
 pub(crate) mod index;
+mod ordered;
 pub(crate) mod snapshot;
 mod table;

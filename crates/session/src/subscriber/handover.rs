@@ -1,6 +1,6 @@
 //! The subscriber's part of an upgrade in place: it continues at the first row that it has not been sent.
 
-use streamcast_proto::{OffsetQueryParam, RangeParams, RequestTarget, TimeBound};
+use streamcast_proto::{OffsetQueryParam, RangeParams, RangeStart, RequestTarget, TimeBound};
 use streamcast_shards::ConnId;
 
 use super::SubscriberPhase;
@@ -12,7 +12,11 @@ impl SessionPosition {
     /// Replaces the start and the end that a subscriber once requested, which may be relative to that time.
     pub(super) fn apply_to(self, target: &mut RequestTarget) {
         target.offset = self.next_offset.map(OffsetQueryParam::At);
-        target.range = RangeParams { start: None, until: self.until_us.map(TimeBound::At) };
+        let pin = |bound: Option<TimeBound>, resolved_us: Option<i64>| Some(bound?.pinned(resolved_us?));
+        target.range = RangeParams {
+            start: pin(target.range.since(), self.since_us).map(RangeStart::Since),
+            until: pin(target.range.until, self.until_us),
+        };
     }
 }
 
@@ -44,7 +48,7 @@ impl PubSubSessionHandler {
         match engine.session(id) {
             Some(ConnectionSession::Subscriber(it)) if it.snapshot_position().is_none() && !it.is_in_snapshot(next) => {
                 let until_us = it.range.as_ref().and_then(|range| range.until_us);
-                Ok(Some(SessionPosition { next_offset: Some(next), until_us }))
+                Ok(Some(SessionPosition { next_offset: Some(next), since_us: it.since_us(), until_us }))
             }
             _ => Err(UnresumableSession::Reconnect),
         }

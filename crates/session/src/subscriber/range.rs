@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_journal::PageEncoder as _;
-use streamcast_proto::{RangeParams, SnapshotSummary, WebSocketCloseReason};
-use streamcast_seek::{LatestSnapshot, RangeRequest, ResolvedRange, SeekError, SeekTask};
+use streamcast_proto::{RangeParams, SnapshotSummary, TimeBound, WebSocketCloseReason};
+use streamcast_seek::{LatestSnapshot, RangeRequest, ResolvedRange, SeekError, SeekTask, SnapshotPage};
 use streamcast_shards::{ConnId, ShardCommand, deflate_page};
 
 use super::{SubscriberPhase, SubscriberSession, refusal_close_reason};
@@ -63,6 +63,12 @@ impl RangeState {
 }
 
 impl SubscriberSession {
+    /// The `since` time in microseconds since the Unix epoch, if it selects rows by event time.
+    pub(super) fn since_us(&self) -> Option<i64> {
+        let since_ns = self.selector.predicate.as_ref()?.time_window()?.since_ns?;
+        Some(TimeBound::from_nanos(since_ns).resolve(0))
+    }
+
     /// The offset below which the replay must stay. A subscriber that has one is in no feed.
     pub(super) fn replay_limit(&self) -> Option<i64> {
         match self.range.as_ref()?.end {
@@ -97,6 +103,7 @@ impl PubSubSessionHandler {
     pub(super) fn attach_range(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
         let send = self.range_sender(id);
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
+        let omits_rows = session.omits_rows();
         let (stream, Some(range)) = (&session.stream, &mut session.range) else { return };
         // A snapshot from before an erasure is taken again.
         if let Some(start) = range.start.filter(|at| range.summary.is_none() || !stream.erased.has_erasure_from(*at)) {
@@ -108,9 +115,10 @@ impl PubSubSessionHandler {
         let request = RangeRequest {
             params: range.params,
             offset: session.offset.take().map(|offset| session.stream.start_position(offset)),
-            filter: session.selector.predicate.clone().filter(|_| session.filter.is_some()).map(|filter| filter as _),
+            filter: session.selector.predicate.clone().filter(|_| omits_rows).map(|filter| filter as _),
             filter_text: session.filter.as_deref().filter(|_| stream.is_relayed()).map(str::to_owned),
             index: stream.key_index.clone(),
+            snapshot_page: SnapshotPage::ALL,
             frontier,
             max_replay: stream.settings.max_replay.filter(|_| self.handover.position(id).is_none()),
         };
@@ -144,7 +152,7 @@ impl PubSubSessionHandler {
                 };
                 range.summary = snapshot
                     .as_ref()
-                    .map(|it| SnapshotSummary { rows: it.rows_from(0).len() as u64, end_offset: start.unsigned_abs() });
+                    .map(|it| SnapshotSummary { rows: it.row_count() as u64, end_offset: start.unsigned_abs() });
                 range.snapshot = snapshot.map(|snapshot| (snapshot, 0));
                 let hub = &mut self.hubs[session.stream.index as usize];
                 hub.next_until_us = hub.next_until_us.into_iter().chain(until_us.filter(|_| end.is_none())).min();
@@ -230,7 +238,7 @@ impl PubSubSessionHandler {
         is_reached
     }
 
-    /// Has the seek thread encode the next page of the subscriber's snapshot. A snapshot is not conflated, so that the
+    /// Has the snapshot thread encode the next page of the subscriber's snapshot. A snapshot is not conflated, so that the
     /// number of rows in the greeting holds.
     pub(super) fn request_snapshot_page(
         &self,
@@ -242,7 +250,7 @@ impl PubSubSessionHandler {
         let Some(range) = &mut session.range else { return };
         let Some((snapshot, from)) = range.snapshot.clone() else { return };
         let (send, mut writer) = (self.range_sender(id), session.selector.output.writer());
-        range.task = Some(self.context.seek.spawn(async move {
+        range.task = Some(self.context.seek.spawn_snapshot_work(async move {
             let mut rows = snapshot.rows_from(from).enumerate();
             let next = rows.find(|(at, row)| !writer.push(*row, if *at == 0 { usize::MAX } else { max_bytes }));
             let next = next.map(|(_, row)| row.offset);

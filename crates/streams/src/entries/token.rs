@@ -5,7 +5,8 @@
 //!
 //! A **batch id** is a UUIDv7 built from the batch's timestamp. The writer gives each insert and erasure a timestamp of
 //! its own, later than all before it, so ids sort in commit order even if the clock steps back. A **cursor** or **entry
-//! id** is 16 bytes: a SipHash checksum of the offset, and the offset masked with a hash of that checksum.
+//! id** is 16 bytes: a SipHash checksum of the offset, and the offset masked with a hash of that checksum. The cursors
+//! of a read by event time end with its `since` time, because rows from before that time can follow at any offset.
 
 use data_encoding::BASE64URL_NOPAD;
 use sha2::{Digest as _, Sha256};
@@ -13,6 +14,9 @@ use siphasher::sip::SipHasher24;
 
 const CURSOR_PREFIX: &str = "cur_";
 const ENTRY_PREFIX: &str = "ent_";
+
+/// Separates a cursor's offset from its `since` time, which is in nanoseconds since the Unix epoch.
+const SINCE_SEPARATOR: char = '.';
 
 /// Length of 16 bytes in unpadded base64.
 const CODE_CHARS: usize = 22;
@@ -28,6 +32,7 @@ pub struct CursorCodec {
     stream_hash: u64,
     /// Batches below this offset were acknowledged with an offset-based id, by an earlier broker version.
     offset_ids_end: i64,
+    since_ns: Option<i128>,
 }
 
 impl CursorCodec {
@@ -42,13 +47,25 @@ impl CursorCodec {
         };
         let mac = SipHasher24::new_with_keys(word(0), word(1));
         let cipher = SipHasher24::new_with_keys(word(2), word(3));
-        Self { mac, cipher, stream_hash: hash_words(&mac, 0, 0), offset_ids_end: 0 }
+        Self { mac, cipher, stream_hash: hash_words(&mac, 0, 0), offset_ids_end: 0, since_ns: None }
     }
 
     /// Keeps the offset-based ids of the inserts and erasures below offset `end`.
     #[must_use]
     pub(crate) fn with_offset_ids_below(self, end: i64) -> Self {
         Self { offset_ids_end: end, ..self }
+    }
+
+    /// Returns a codec whose cursors continue a read of the rows with an event time of at least `since_ns`.
+    #[must_use]
+    pub fn with_since(&self, since_ns: Option<i128>) -> Self {
+        Self { since_ns, ..self.clone() }
+    }
+
+    /// Returns the time that [`CursorCodec::with_since`] added to `cursor`.
+    #[must_use]
+    pub fn decode_since(cursor: &str) -> Option<i128> {
+        cursor.split_once(SINCE_SEPARATOR)?.1.parse().ok()
     }
 
     /// Appends the id of the batch whose rows have the timestamp `ts_us`.
@@ -64,6 +81,9 @@ impl CursorCodec {
     pub fn push_cursor(&self, out: &mut Vec<u8>, offset: i64) {
         out.extend_from_slice(CURSOR_PREFIX.as_bytes());
         self.push_code(out, 1, offset);
+        if let Some(since_ns) = self.since_ns {
+            out.extend_from_slice(format!("{SINCE_SEPARATOR}{since_ns}").as_bytes());
+        }
     }
 
     /// Appends the id of the entry at `offset`.
@@ -89,7 +109,11 @@ impl CursorCodec {
     /// Returns the offset of the first row after `cursor`, or `None` if the cursor is malformed or from another stream.
     #[must_use]
     pub fn decode_cursor(&self, cursor: &str) -> Option<i64> {
-        self.decode(1, cursor.strip_prefix(CURSOR_PREFIX)?)
+        let position = match cursor.split_once(SINCE_SEPARATOR) {
+            Some((position, _)) if Self::decode_since(cursor).is_some() => position,
+            _ => cursor,
+        };
+        self.decode(1, position.strip_prefix(CURSOR_PREFIX)?)
     }
 
     /// Returns the offset of the entry with this id, or `None` if the id is malformed or from another stream.

@@ -308,6 +308,8 @@ pub fn served_stream(
         tracing::warn!(stream = declared.name, %error, "ambiguous field names; migrate the struct to a new column");
     }
     parts.shared.max_replay.store(settings.max_replay.unwrap_or(u64::MAX), Relaxed);
+    let roles = parts.metadata.as_ref().map(|metadata| metadata.roles.clone()).unwrap_or_default();
+    let event_time = roles.event_time(parts.schema.as_ref());
     ServedStream {
         index,
         name: declared.name.clone(),
@@ -321,7 +323,8 @@ pub fn served_stream(
         first_offset_fitting: parts.metadata.as_ref().and_then(|metadata| metadata.first_offset_fitting),
         retention_floor: parts.metadata.as_ref().map(|metadata| metadata.retention_floor.clone()).unwrap_or_default(),
         retired: parts.metadata.as_ref().and_then(|metadata| metadata.retired),
-        roles: parts.metadata.as_ref().map(|metadata| metadata.roles.clone()).unwrap_or_default(),
+        roles,
+        event_time,
         key_index: parts.metadata.as_ref().and_then(|metadata| metadata.key_index.clone()),
         metadata: parts.metadata.map(|metadata| metadata.uris),
         settings,

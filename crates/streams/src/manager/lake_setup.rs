@@ -97,11 +97,13 @@ impl StreamMaintenanceRegistrar<'_> {
             schema,
             published: live.published.as_deref().unwrap_or_default(),
             start_offset: live.start_offset,
-            // A snapshot must find the latest row of a key even if only the table still has it.
+            // A snapshot must find the latest row of a key even if only the table still has it, and a read by
+            // event time may need any file.
             // A new leader has no local files.
             replay_published: self.declared.replay_published
                 || retired
                 || !metadata.roles.key.is_empty()
+                || metadata.roles.time.is_some()
                 || self.config.replication.is_some(),
             // Turn off table maintenance for a retired (read-only) stream, which gets no new rows. Erased rows are
             // still purged from its files.
@@ -111,7 +113,7 @@ impl StreamMaintenanceRegistrar<'_> {
         let summary = StreamMetadataSummary::new(self.root, &metadata, schema);
         Ok(StreamMetadataSummary {
             retention_floor: lake.retention_floor(record.id),
-            key_index: self.key_index(record, schema, metadata.roles.key, shared),
+            key_index: self.key_index(record, schema, &metadata.roles, shared),
             ..summary
         })
     }
@@ -120,9 +122,10 @@ impl StreamMaintenanceRegistrar<'_> {
         &self,
         record: &JournalStreamMetadata,
         schema: &Schema,
-        columns: Vec<String>,
+        roles: &ColumnRoles,
         shared: &Arc<SharedStreamState>,
     ) -> Option<Arc<KeyIndex>> {
+        let columns = roles.key.clone();
         let key = resolve_stream_key(&columns, Some(schema))
             .inspect_err(
                 |error| tracing::warn!(stream = record.name, error = %error.coded(), "ignoring the stored key"),
@@ -136,6 +139,7 @@ impl StreamMaintenanceRegistrar<'_> {
             schema: (!schema.is_any_object()).then(|| schema.clone()),
             columns,
             key,
+            time: roles.event_time(Some(schema)),
             directory: self.root.join(&record.name),
             max_keys: self.declared.limits.max_keys.into(),
             max_bytes: self.declared.limits.max_snapshot_bytes.into(),

@@ -10,9 +10,9 @@ use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use streamcast_auth::{AuthAction, SharedPool};
-use streamcast_proto::{RangeParams, RangeStart};
+use streamcast_proto::{InvalidRange, RangeParams, RangeStart, TimeBound};
 use streamcast_streams::{
-    CachedReadPage, DEFAULT_PAGE_ROWS, DurableStream, InsertBodyFormat, InsertRateLimits, MAX_BODY_BYTES,
+    CachedReadPage, CursorCodec, DEFAULT_PAGE_ROWS, DurableStream, InsertBodyFormat, InsertRateLimits, MAX_BODY_BYTES,
     MAX_PAGE_ROWS, MAX_POLL_WAIT, MAX_QUEUE_WAIT, ReadRequest, RequestError, memory_exhausted, wait_for_share,
 };
 use tokio::sync::OwnedSemaphorePermit;
@@ -187,7 +187,7 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
     let account = request.caller.quota_account();
     let permit = is_waiting.then(|| request.service.admit_reader(account.clone())).transpose()?;
     let hold_permits = |response: Response<Body>| response.map(|body| limit_chunk_size(body, permit));
-    let mut range = range_params(&query)?;
+    let mut range = range_params(&stream, &query)?;
     let default_limit = if range.start == Some(RangeStart::Snapshot) { MAX_PAGE_ROWS } else { DEFAULT_PAGE_ROWS };
     let mut read = ReadRequest {
         after: start_offset(&stream, &query)?,
@@ -206,9 +206,12 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
     let last_event = last_event.filter(|last| !last.is_empty() && format == ResponseFormat::EventStream);
     if let Some(last) = last_event {
         let last = str::from_utf8(last).map_err(|_| RequestError::invalid_cursor())?;
-        (read.after, range.start) = (Some(stream.decode_cursor(last)?), None);
+        read.after = Some(stream.decode_cursor(last)?);
+        range.start = continued_since(&stream, range.since(), last)?;
     }
-    request.service.resolve_range(&stream, range, &mut read).await?;
+    let is_one_page = format != ResponseFormat::EventStream && !is_download;
+    request.service.resolve_range(&stream, range, &mut read, is_one_page).await?;
+    let codec = stream.codec.with_since(read.since_ns());
     if is_download && !wait.is_zero() {
         // Honor the `wait` parameter for NDJSON and Arrow downloads: first long-poll until at least one row is
         // available, then send all rows up to the end of the stream.
@@ -229,7 +232,7 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
         ResponseFormat::Arrow if is_download => streaming::arrow(&request, stream, read).await.map(hold_permits),
         ResponseFormat::Arrow => {
             let rows = long_poll(&request, &stream, &read, wait).await?;
-            let cursor = rows.next.map(|next| stream.codec.cursor(next));
+            let cursor = rows.next.map(|next| codec.cursor(next));
             let bytes = chunked_body(ArrowResponseChunkIterator::new(&stream, rows, read.projection.as_deref())?)?;
             Ok(streaming::with_cursor(
                 no_store(with_content_type(StatusCode::OK, streaming::ARROW_MEDIA_TYPE, bytes)),
@@ -239,7 +242,7 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
         ResponseFormat::Ndjson if is_download => streaming::ndjson(&request, stream, read).await.map(hold_permits),
         ResponseFormat::Ndjson => {
             let rows = long_poll(&request, &stream, &read, wait).await?;
-            let cursor = rows.next.map(|next| stream.codec.cursor(next));
+            let cursor = rows.next.map(|next| codec.cursor(next));
             let lines = chunked_body(NdjsonResponseChunkIterator::new(stream, rows).map(Ok))?;
             Ok(streaming::with_cursor(
                 no_store(with_content_type(StatusCode::OK, streaming::NDJSON_MEDIA_TYPE, lines)),
@@ -263,14 +266,35 @@ fn after(query: &QueryParams) -> Option<&str> {
     query.get("after").or_else(|| query.get("afterCursor"))
 }
 
-/// Parses `since`, `until`, `last` and `snapshot`. Of the start positions, only a snapshot can be continued by cursor.
-fn range_params(query: &QueryParams) -> Result<RangeParams, RequestError> {
-    let range = RangeParams::parse(|name| query.get(name), query.get("offset").is_some());
-    let range = range.map_err(|error| RequestError::invalid(error.to_string()))?;
-    if after(query).is_some() && matches!(range.start, Some(RangeStart::Since(_) | RangeStart::Last(_))) {
+/// Parses `since`, `until`, `last` and `snapshot`. Of the start positions, only a snapshot and a `since` that selects by
+/// event time can be continued by cursor.
+fn range_params(stream: &DurableStream, query: &QueryParams) -> Result<RangeParams, RequestError> {
+    let range = RangeParams::parse_request(|name| query.get(name), query.get("offset").is_some());
+    let mut range = range.map_err(|error| RequestError::invalid(error.to_string()))?;
+    let is_start = range.since().is_some() && stream.served.event_time.is_none();
+    if is_start && query.get("offset").is_some() {
+        return Err(RequestError::invalid(InvalidRange::SeveralStarts.to_string()));
+    }
+    let Some(cursor) = after(query).filter(|_| range.start != Some(RangeStart::Snapshot)) else { return Ok(range) };
+    if is_start || matches!(range.start, Some(RangeStart::Last(_))) {
         return Err(RequestError::invalid("give only one of after, since and last"));
     }
+    range.start = continued_since(stream, range.since(), cursor)?;
     Ok(range)
+}
+
+/// Returns the `since` that applies to a read from `cursor`: an absolute one that was `requested`, or else the cursor's.
+fn continued_since(
+    stream: &DurableStream,
+    requested: Option<TimeBound>,
+    cursor: &str,
+) -> Result<Option<RangeStart>, RequestError> {
+    let carried = CursorCodec::decode_since(cursor).map(TimeBound::from_nanos);
+    if stream.served.event_time.is_none() {
+        return carried.map_or(Ok(None), |_| Err(RequestError::invalid_cursor()));
+    }
+    let absolute = requested.filter(|since| !matches!(since, TimeBound::Ago(_)));
+    Ok(absolute.or(carried).or(requested).map(RangeStart::Since))
 }
 
 /// Decides whether a read returns erasure markers. In NDJSON and event streams they are opt-in, because a client that
@@ -335,7 +359,7 @@ async fn json_page(
     // The response's `head` field reports the end of the stream, and a cached read result may hold an outdated value.
     // Use the current value, unless the result's rows extend up to its own `head`.
     let head = if rows.next == rows.head || read.bound.is_some() { rows.head } else { stream.head() };
-    let end = render::page_end(&stream.codec, head);
+    let end = render::page_end(&stream.codec.with_since(read.since_ns()), head);
     let render_page =
         |stream: &DurableStream, rows: &CachedReadPage| rows.page(|rows| render::page(&stream.codec, rows));
     let text = if rows.bytes() > INLINE_RENDER_BYTES {

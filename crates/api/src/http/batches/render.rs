@@ -98,6 +98,7 @@ fn erasure(out: &mut Vec<u8>, codec: &CursorCodec, marker: &ErasureMarker) {
 /// cursor is null for an empty stream.
 #[must_use]
 pub(crate) fn page(codec: &CursorCodec, page: &PageOfRows) -> Vec<u8> {
+    let codec = &codec.with_since(page.since_ns);
     let bytes: usize = page.chunks.iter().map(RowPage::bytes).sum();
     let mut out = Vec::with_capacity(bytes + page.rows * ROW_OVERHEAD_BYTES + page.erasure_bytes + 256);
     push(&mut out, r#"{"entries":["#);
@@ -184,6 +185,7 @@ pub(crate) fn lines_from(
     at: &mut PagePosition,
     bytes: usize,
 ) -> Vec<u8> {
+    let codec = &codec.with_since(page.since_ns);
     let mut out = Vec::new();
     let mut push_markers_below = |out: &mut Vec<u8>, offset: i64| {
         while let Some(marker) = page.erasures.get(at.marker).filter(|marker| marker.offset < offset) {

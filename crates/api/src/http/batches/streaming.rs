@@ -110,7 +110,8 @@ pub(crate) async fn events(
     // The server-sent events response starts with a preamble, so that the client sees at once that the connection is
     // open.
     let start = start_format.filter(|_| read_request.snapshot().is_none()).map(|format| {
-        let cursor = stream.codec.cursor(read_request.after.unwrap_or(stream.served.first_offset));
+        let codec = stream.codec.with_since(read_request.since_ns());
+        let cursor = codec.cursor(read_request.after.unwrap_or(stream.served.first_offset));
         match format {
             StartCursorFormat::IdOnly => format!("id: {cursor}\n"),
             StartCursorFormat::Event => format!("event: start\nid: {cursor}\ndata: {{\"cursor\":\"{cursor}\"}}\n"),
@@ -176,8 +177,9 @@ pub(crate) async fn ndjson(
     read_request: ReadRequest,
 ) -> HandlerResult {
     let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
+    let codec = stream.codec.with_since(read_request.since_ns());
     let read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
-    let head = read.until().map(|head| read.stream().codec.cursor(head));
+    let head = read.until().map(|head| codec.cursor(head));
     let chunks = stream::unfold(Some(AuthCheckedStreamReader::new(request, read)), |reader| async move {
         let mut reader = reader?;
         match reader.next(Instant::now()).await {
@@ -202,12 +204,13 @@ pub(crate) async fn arrow(
 ) -> HandlerResult {
     let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
     let projection = read_request.projection.clone();
+    let codec = stream.codec.with_since(read_request.since_ns());
     let mut read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
     let mut encoder = ArrowResponseEncoder::new(read.stream(), &read.first_page(), projection.as_deref())?;
     read.prefer_batches(encoder.format());
     // Encode the Arrow schema up front, so that a response without rows is still a valid IPC stream.
     let schema = Bytes::from(encoder.encode(&[], None)?.0);
-    let head = read.until().map(|head| read.stream().codec.cursor(head));
+    let head = read.until().map(|head| codec.cursor(head));
     let batches =
         stream::unfold(Some((AuthCheckedStreamReader::new(request, read), encoder, None)), |state| async move {
             let (mut reader, mut encoder, unfinished) = state?;

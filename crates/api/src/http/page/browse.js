@@ -81,6 +81,7 @@ class HistoryPanel {
     if (generation !== this.generation) return;
     if (response.status !== 200) { this.unavailable = true; this.showError(response); return; }
     this.columns = response.body.schema?.properties ?? null;
+    this.hasEventTime = Boolean(response.body.time);
     this.setEnabled(true);
     this.loadNewest(response.body.endOffset);
   }
@@ -246,7 +247,8 @@ class HistoryPanel {
    */
   async readMatches(from, last, generation) {
     // A read can end at a time but not at an offset. Without an end, the broker would search all later rows too.
-    const until = typeof last.ts === "number" ? formatRfc3339(last.ts + 1) : null;
+    // An event time says nothing about offsets.
+    const until = typeof last.ts === "number" && !this.hasEventTime ? formatRfc3339(last.ts + 1) : null;
     let matches = [], received = 0;
     for (let start = { offset: from }; ; ) {
       const response = await fetchEntries(this.name, start, MIN_SEARCH_STEP, { where: this.where, until });
@@ -350,7 +352,8 @@ class HistoryPanel {
     const fields = names?.length && names.length <= MAX_COLUMNS ? names : null;
     if (!this.entries.length) { this.showEmpty(emptyText); return; }
     const rows = [];
-    let expected = this.where === null ? this.entries[0].offset : null;
+    // The cursors of a read by event time carry that time after a dot. Like a filter, such a read leaves out rows.
+    let expected = this.where === null && !this.entries[0].cursor?.includes(".") ? this.entries[0].offset : null;
     const width = 2 + (fields?.length ?? 1);
     for (const { offset, ts, entry } of this.entries) {
       if (expected !== null && offset > expected) rows.push(el("tr", { class: "hole" }, el("td", { colspan: width, text: holeText(expected, offset) })));

@@ -2,15 +2,16 @@
 //! (docs/reference/protocol.md#catching-up-from-the-table).
 
 use std::collections::VecDeque;
-use std::time::UNIX_EPOCH;
 
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
-use streamcast_proto::{CompiledFilter, GreetingFrame, ParsedRowFilter, RangeStart, RowProjection, RowProjector};
+use streamcast_proto::{
+    CompiledFilter, EventTimeColumn, GreetingFrame, ParsedRowFilter, RangeStart, RowProjection, RowProjector,
+};
 use streamcast_query::{QueryError, RowPage};
 use streamcast_store::ObjectStoreClient;
 
-use super::{ResumingSubscriber, ResumingSubscriberOptions, SubscriberEvent};
+use super::{ResumingSubscriber, ResumingSubscriberOptions, SubscriberEvent, now_us};
 use crate::error::ClientError;
 use crate::history::{CatchUpOptions, HistoryError, PublishedTables, ReplayGap, metadata_uri, object_store};
 use crate::subscribe::connection::RowFrame;
@@ -51,12 +52,19 @@ impl TableRowReader {
         let schema = tables.row_schema.as_ref();
         let compile = |text| CompiledFilter::compile(&ParsedRowFilter::parse(text)?, schema);
         let project = |names| RowProjection::parse(names, schema);
+        let mut filter = options.filter.as_deref().map(compile).transpose().map_err(HistoryError::invalid)?;
+        let event_time = greeting.time.as_ref().map(|name| EventTimeColumn::resolve(name, schema));
+        let event_time = event_time.transpose().map_err(HistoryError::invalid)?;
+        let window = options.address.continued_range().bind(event_time.as_ref(), false, now_us());
+        if let Some(window) = window.map_err(HistoryError::invalid)? {
+            filter = Some(filter.unwrap_or_else(CompiledFilter::match_all).within(window));
+        }
         Ok(Self {
-            filter: options.filter.as_deref().map(compile).transpose().map_err(HistoryError::invalid)?,
+            filter,
             projection: options.address.columns.as_deref().map(project).transpose().map_err(HistoryError::invalid)?,
             pages: tables.select(&(from..tables.offsets.end)).into_pages(None).into(),
             rows: VecDeque::new(),
-            until_us: greeting.until,
+            until_us: greeting.until.filter(|_| event_time.is_none()),
             end: tables.offsets.end,
             has_reached_until: false,
             is_exhausted: false,
@@ -110,6 +118,10 @@ impl CatchUp {
         options: &ResumingSubscriberOptions,
         greeting: &GreetingFrame,
     ) -> Result<Option<(u64, u64)>, HistoryError> {
+        // A broker reads all files of a stream with event time, and skips those that it does not need.
+        if matches!(start, RoundStart::Since(_)) && greeting.time.is_some() {
+            return Ok(None);
+        }
         let uri = match metadata_uri(self.options.metadata_uri.as_deref(), greeting) {
             Err(_) if !matches!(start, RoundStart::Refused { .. }) => return Ok(None),
             uri => uri?,
@@ -211,7 +223,7 @@ impl ResumingSubscriber {
             Ok(greeting) => greeting,
             Err(error) => return self.on_error(error).map(Some),
         };
-        self.pin_until(&greeting);
+        self.pin_range(&greeting);
         let Some(catch_up) = &mut self.catch_up else { return Ok(None) };
         let round = catch_up.start_round(start, &self.options, &greeting).await.map_err(ClientError::CatchUp)?;
         let Some((from, end)) = round else { return Ok(None) };
@@ -220,8 +232,4 @@ impl ResumingSubscriber {
         self.on_connected();
         Ok(Some(SubscriberEvent::CatchingUp { from, end, greeting: Box::new(greeting) }))
     }
-}
-
-fn now_us() -> i64 {
-    UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_micros() as i64)
 }

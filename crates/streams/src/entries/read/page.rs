@@ -61,6 +61,16 @@ pub struct ReadRequest {
 }
 
 impl ReadRequest {
+    /// The `since` time in nanoseconds since the Unix epoch, if it selects rows by event time.
+    pub fn since_ns(&self) -> Option<i128> {
+        self.filter.as_ref()?.time_window()?.since_ns
+    }
+
+    /// Returns a page of this read that has no rows.
+    fn empty_page(&self, next: Option<i64>, head: Option<i64>) -> PageOfRows {
+        PageOfRows { next, head, since_ns: self.since_ns(), ..PageOfRows::default() }
+    }
+
     /// Returns the read's start offset and its lag behind the end offset `until`. Returns `None` if the read is
     /// filtered, projected or bounded, has no start offset or starts beyond `until`.
     pub fn lag(&self, until: i64) -> Option<(i64, i64)> {
@@ -120,6 +130,8 @@ pub struct PageOfRows {
     pub next: Option<i64>,
     /// End offset of the stream at the time of the read; `None` if the stream is empty.
     pub head: Option<i64>,
+    /// The read's [`ReadRequest::since_ns`], which its cursors must carry.
+    pub since_ns: Option<i128>,
     /// Memory budget held for the response.
     pub reservation: MemoryReservation,
 }
@@ -210,7 +222,7 @@ impl StreamService {
         // Any earlier start offset is still checked, even on an empty stream: its rows may have been dropped before a
         // restore from backup.
         if request.after.map_or(head.is_none(), |after| after == until) {
-            return Ok(PageOfRows { next: head, head, ..PageOfRows::default() });
+            return Ok(request.empty_page(head, head));
         }
         let start = match request.snapshot().and(request.after) {
             Some(after) => after,
@@ -308,7 +320,7 @@ impl StreamService {
         // Cached read results count against the memory budget for responses, so evict the expired ones before reserving
         // memory for this read.
         self.read_cache.expire(started);
-        let mut result = PageOfRows { next: Some(start), head: Some(until), ..PageOfRows::default() };
+        let mut result = wanted.empty_page(Some(start), Some(until));
         let mut next = start;
         let mut bytes = PAGE_OVERHEAD_BYTES;
         let mut reservation = self.response_budget.begin(wanted.account.as_ref());
@@ -463,7 +475,7 @@ impl StreamService {
         let head = stream.head();
         if request.after == head || request.after == Some(stream.end()) {
             if !watch.wait_for_rows(stream, head, request.wait_deadline(deadline)).await {
-                return Ok(CachedReadPage::new(PageOfRows { next: head, head, ..PageOfRows::default() }));
+                return Ok(CachedReadPage::new(request.empty_page(head, head)));
             }
             if stream.served.is_stopped.load(SeqCst) || self.waiters.is_stopping() {
                 self.check_can_wait(stream)?;

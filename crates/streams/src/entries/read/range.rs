@@ -3,9 +3,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use streamcast_journal::{PageEncoder as _, RemainingResponseLimits, ReplayPage};
-use streamcast_proto::{RangeParams, RangeStart, ReplayRefusal};
-use streamcast_seek::{LatestSnapshot, RangeRequest, SeekError};
+use streamcast_journal::{PageEncoder as _, RemainingResponseLimits, ReplayFilter, ReplayPage, RowMatcher};
+use streamcast_proto::{EventTimeWindow, RangeParams, RangeStart, ReplayRefusal};
+use streamcast_seek::{LatestSnapshot, RangeRequest, SeekError, SnapshotPage};
 use streamcast_sys::now_us;
 
 use super::page::ReadRequest;
@@ -25,6 +25,22 @@ pub struct ReadBound {
     end: OnceLock<i64>,
 }
 
+/// Selects the rows in an event-time window that pass a `where` filter, if there is one.
+struct WindowedFilter {
+    window: EventTimeWindow,
+    filter: Option<ReplayFilter>,
+}
+
+impl RowMatcher for WindowedFilter {
+    fn accepts(&self, row: &[u8]) -> bool {
+        self.window.contains(row) && self.filter.as_ref().is_none_or(|filter| filter.accepts(row))
+    }
+
+    fn time_window(&self) -> Option<&EventTimeWindow> {
+        Some(&self.window)
+    }
+}
+
 impl ReadRequest {
     /// The snapshot whose rows the read returns instead of the log's.
     pub fn snapshot(&self) -> Option<&LatestSnapshot> {
@@ -40,7 +56,8 @@ impl ReadRequest {
 }
 
 impl StreamService {
-    /// Resolves `params` and sets the start and the bound of `request`. A snapshot continues at the request's cursor.
+    /// Resolves `params` and sets the start, the bound and the event-time window of `request`. A snapshot or a window
+    /// continues at the request's cursor. `is_one_page` says whether the response ends at the request's row limit.
     ///
     /// # Errors
     /// `Invalid` if the parameters are refused, `Gone` if their rows cannot be read, `Busy` or `Unavailable` if they
@@ -48,8 +65,9 @@ impl StreamService {
     pub async fn resolve_range(
         &self,
         stream: &DurableStream,
-        params: RangeParams,
+        mut params: RangeParams,
         request: &mut ReadRequest,
+        is_one_page: bool,
     ) -> Result<(), RequestError> {
         if params.is_empty() {
             return Ok(());
@@ -58,9 +76,19 @@ impl StreamService {
         if request.after.is_some_and(|after| after > frontier) {
             return Err(RequestError::invalid_cursor());
         }
+        let window = params.bind(stream.served.event_time.as_ref(), request.after.is_some(), now_us());
+        if let Some(window) = window.map_err(|error| RequestError::invalid(error.to_string()))? {
+            request.filter = Some(Arc::new(WindowedFilter { window, filter: request.filter.take() }));
+            if request.after.is_some() {
+                params.start = None;
+            }
+        }
+        // One further row tells where the next page starts.
+        let max_rows = if is_one_page { request.limit + 1 } else { usize::MAX };
         let range = RangeRequest {
             // The read itself resolves a cursor, so only the end is looked up for it.
             params: RangeParams { start: params.start.or(Some(RangeStart::Last(0))), ..params },
+            snapshot_page: SnapshotPage { from: request.after.unwrap_or(0), max_rows },
             offset: None,
             filter: request.filter.clone(),
             filter_text: None,

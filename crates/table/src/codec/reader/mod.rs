@@ -1,5 +1,6 @@
 //! Reads Parquet files in offset order, from a local disk or an object store.
 
+pub(crate) mod event_time;
 pub(crate) mod metadata;
 pub(crate) mod ordered;
 pub(crate) mod parquet_file;

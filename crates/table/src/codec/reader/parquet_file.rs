@@ -260,7 +260,7 @@ impl ParquetFile {
     }
 
     /// Returns the Parquet leaf index of a top-level primitive column.
-    fn leaf_index(&self, name: &str) -> Option<usize> {
+    pub(super) fn leaf_index(&self, name: &str) -> Option<usize> {
         let leaves = file_stats::leaves(self.metadata().file_metadata().schema(), &self.layout);
         leaves.iter().position(|leaf| leaf.as_ref().is_some_and(|leaf| leaf.is_column(name)))
     }
