@@ -104,6 +104,22 @@ class PromotionTests(FollowerCase):
         self.assertIn("1013", await closed(live))
         self.assertEqual(self.table_ids(), load.acknowledged)
 
+    async def test_a_promoted_follower_has_the_time_and_unique_columns(self):
+        leader = await self.member("a")
+        follower = await self.member("b", takeover_s=8)
+        columns = {"id": {"type": "integer"}, "at": {"type": "integer", "format": "epoch-s"}}
+        leader.call("create", "timed", schema={"properties": columns, "required": ["id", "at"]}, key=["id"])
+        leader.call("insert", "timed", [{"id": 1, "at": 9}, {"id": 1, "at": 5}])
+        leader.tool("alter", "timed", "--time", "at", "--unique", "id,at")
+        stored = lambda: journal_value(follower, "SELECT unique_key FROM streams WHERE name = 'timed'")
+        await self.wait_for_replica(follower, 3, "timed")
+        expected = await eventually(stored, "the follower has no unique key")
+        leader.lose_machine()
+        await self.wait_for_leadership(follower)
+        await follower.wait_for_readiness(200)
+        self.assertEqual([entry["offset"] for entry in follower.call("read", "timed", snapshot="latest").json["entries"]], [1])
+        self.assertEqual((json.loads(expected)["columns"], stored()), (["id", "at"], expected))
+
     async def test_a_promoted_follower_has_the_state_that_arrived_after_its_start(self):
         leader = await self.member("a", head="[registry]")
         follower = await self.member("b", head="[registry]")

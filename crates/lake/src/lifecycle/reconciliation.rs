@@ -19,9 +19,14 @@ use crate::ownership::RESTORE_OFFSET_GAP;
 /// # Errors
 /// Fails on an I/O error, if the data root is a copy of an existing one, or if the journal cannot be written.
 pub(crate) fn reconcile_journal(root: &Path, journal: &mut Journal) -> Result<(), LifecycleError> {
+    // The metadata of a follower can be older than its journal.
+    let is_replicated = journal.replication()?.is_some();
     for record in journal.streams() {
         if let Some(current) = skip_if_corrupt(metadata_of(root, &record))? {
-            reconcile_stream(root, journal, &record, current)?;
+            let current = reconcile_stream(root, journal, &record, current)?;
+            if !is_replicated {
+                copy_unique_key(journal, &record, &current.metadata.roles)?;
+            }
         }
     }
     Ok(())
@@ -97,7 +102,6 @@ pub fn reconcile_stream(
         metadata_store.fsync_local()?;
     }
     apply_metadata(journal, record, &current.metadata)?;
-    copy_unique_key(journal, record, &current.metadata.roles)?;
     Ok(current)
 }
 
