@@ -37,6 +37,7 @@ mod broker;
 mod cli;
 mod demo;
 mod logging;
+mod shell;
 
 pub use broker::{
     Broker, BrokerBuilder, BrokerError, BrokerHandle, NodeError, Received, RetentionLimits, StartAt, StreamError,

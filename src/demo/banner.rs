@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::options::DemoOptions;
 use super::root::DemoDataRoot;
 use super::streams::{HOST, TRADES, table as table_of};
+use crate::shell::shell_word;
 
 /// The example query. It has no characters that are special inside a shell's double quotes.
 const MINUTE_BARS: &str = "
@@ -67,14 +68,6 @@ fn program() -> String {
     let from = std::env::current_dir().ok();
     let relative = from.and_then(|from| here.strip_prefix(from).ok().map(|path| format!("./{}", path.display())));
     shell_word(&relative.unwrap_or_else(|| here.display().to_string()))
-}
-
-/// Quotes `text` for a POSIX shell, if it needs quoting.
-fn shell_word(text: &str) -> String {
-    if text.contains(|character: char| character.is_whitespace() || "'\"$`\\".contains(character)) {
-        return format!("'{}'", text.replace('\'', r"'\''"));
-    }
-    text.to_owned()
 }
 
 /// Replaces a wildcard listen address with loopback, so that a local client can connect.

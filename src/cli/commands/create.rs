@@ -2,14 +2,18 @@
 
 use std::path::PathBuf;
 
+use serde_json::Value;
 use streamcast_config::parse_duration_us;
-use streamcast_proto::ColumnRolesUpdate;
+use streamcast_proto::{ColumnRolesUpdate, EventTimeColumn, Schema};
 use streamcast_streams::{AdminRequest, CreateStreamArgs, CreatedStream};
 
 use crate::cli::admin::{AdminArgs, print_warnings, read_schema};
 use crate::cli::data_file::{DataFileArgs, open_data_file};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
+use crate::cli::print::print_stderr;
+use crate::logging::printable;
+use crate::shell::shell_word;
 
 /// Create a durable stream
 ///
@@ -74,17 +78,33 @@ pub(crate) fn run(args: CreateStreamCommandArgs) -> CliResult {
         published,
         admin,
     } = args;
+    let proposes_time = from.is_some() && time.is_none();
     let schema = match from {
         Some(path) => Some(syntax.infer_schema(&open_data_file(&path)?)?),
         None => schema.as_deref().map(read_schema).transpose()?,
     };
+    let proposed_time = if proposes_time { schema.as_ref().and_then(first_time_column) } else { None };
     let roles = ColumnRolesUpdate { key, time: time.map(Some), unique, unique_window_us: unique_window };
     let request =
         AdminRequest::Create(CreateStreamArgs { stream, schema, sort_by, roles, validator, exactly_once, published });
     let created: CreatedStream = admin.target_ignoring_default_config()?.call(request)?;
     print_warnings(&created.warnings);
+    if let Some(column) = proposed_time.filter(|_| created.created) {
+        let command = format!("alter {} --time {}", shell_word(&created.name), shell_word(&column));
+        print_stderr(format_args!(
+            "note: to select rows by their own time, run `streamcast-uring {}`",
+            printable(&command)
+        ));
+    }
     admin.print(&created, |CreatedStream { name, stream_id, end_offset, created, .. }| {
         let outcome = if *created { "created" } else { "already exists" };
         format!("{name} {outcome}: stream id {stream_id}, next offset {end_offset}")
     })
+}
+
+/// Returns the first column of `schema` that could hold event times, preferring one that is never null.
+fn first_time_column(schema: &Value) -> Option<String> {
+    let schema = Schema::compile(schema, true).ok()?;
+    let times = schema.columns().iter().filter(|column| EventTimeColumn::resolve(&column.name, Some(&schema)).is_ok());
+    times.min_by_key(|column| column.nullable).map(|column| column.name.clone())
 }
