@@ -19,7 +19,8 @@ pub(crate) fn format_duration(us: i64) -> String {
 
 /// Formats a retention policy as `for 30d`, `up to 2GiB`, both, or `forever`.
 pub(crate) fn format_retention(policy: RetentionPolicy) -> String {
-    match (policy.max_age_us.map(format_duration), policy.max_bytes.map(format_size)) {
+    let basis = if policy.age_by_event_time { " by event time" } else { "" };
+    match (policy.max_age_us.map(|age_us| format_duration(age_us) + basis), policy.max_bytes.map(format_size)) {
         (None, None) => "forever".to_owned(),
         (Some(age), None) => format!("for {age}"),
         (None, Some(size)) => format!("up to {size}"),

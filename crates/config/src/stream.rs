@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
-use streamcast_proto::{ColumnRoles, ColumnRolesUpdate, Schema, TypeErasedDiagnostic, check_durable_name};
+use streamcast_proto::{
+    ColumnRoles, ColumnRolesUpdate, RetentionUpdate, Schema, TypeErasedDiagnostic, check_durable_name,
+};
 use toml::de::DeValue;
 use toml::{Spanned, Value};
 
@@ -50,6 +52,7 @@ pub(super) struct StreamTomlSection {
     replay_published: Option<Spanned<bool>>,
     max_age: Option<Spanned<Limit<Duration>>>,
     max_bytes: Option<Spanned<Limit<u64>>>,
+    age_by_event_time: Option<Spanned<bool>>,
     limits: Option<TomlTable<StreamLimitsTomlSection>>,
     lake: Option<SpannedTomlTable<TableMaintenanceTomlSection>>,
 }
@@ -88,7 +91,10 @@ impl StreamTomlSection {
             limits: self.limits.map_or(Ok(default.limits), |limits| limits.0.resolve(document, broker))?,
             published: resolve_location(document, self.published)?,
             replay_published: self.replay_published.map_or(default.replay_published, Spanned::into_inner),
-            retention: retention_update(self.max_age.map(Spanned::into_inner), self.max_bytes.map(Spanned::into_inner)),
+            retention: RetentionUpdate {
+                age_by_event_time: self.age_by_event_time.map(Spanned::into_inner),
+                ..retention_update(self.max_age.map(Spanned::into_inner), self.max_bytes.map(Spanned::into_inner))
+            },
             lake: read_section(self.lake, |lake, span| lake.resolve(document, span, &broker.lake))?,
             ..default
         })
@@ -184,6 +190,7 @@ impl StreamTomlSection {
             ("`key`", span_if(&self.key, |columns| !columns.is_empty())),
             ("`time`", span_if(&self.time, |column| !column.is_empty())),
             ("`unique`", span_if(&self.unique, |columns| !columns.is_empty())),
+            ("`age_by_event_time`", span_if(&self.age_by_event_time, |enabled| *enabled)),
             ("`migrate`", span_if(&self.migrate, |enabled| *enabled)),
             ("`slow = \"replay\"`", span_if(&self.slow, |slow| slow.0 == SlowSubscriberPolicy::Replay)),
             ("`published`", span_if(&self.published, |_| true)),

@@ -106,6 +106,7 @@ pub fn retention_update(max_age: Option<Limit<Duration>>, max_bytes: Option<Limi
     RetentionUpdate {
         max_age_us: max_age.map(|Limit(age)| age.map(saturating_micros)),
         max_bytes: max_bytes.map(|Limit(bytes)| bytes),
+        age_by_event_time: None,
     }
 }
 

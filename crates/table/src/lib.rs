@@ -60,9 +60,9 @@ pub use codec::{
     FileNameFormat, JsonToParquetWriter, LogColumnStats, LogStatistics, ParquetCodecError, ParquetRow,
     ParquetRowReader, ParquetRowRemovalResult, ParquetSource, ParquetWriteOptions, RangeReader, RowGroupLayout,
     RowGroupTimeBounds, SequentialReader, StagedParquetFile, StatisticValue, StoredLayout, TEMP_FILE_SUFFIX,
-    TableFileNames, first_offset_after, log_statistics, merge_files, read_arrow_bytes, read_data_file,
-    read_manifest_parquet, read_offset_ranges, read_parquet_metadata, read_time_bounds, rewrite_without_rows,
-    write_manifest_parquet,
+    TableFileNames, first_offset_after, first_offset_after_event_time, log_statistics, merge_files, read_arrow_bytes,
+    read_data_file, read_manifest_parquet, read_offset_ranges, read_parquet_metadata, read_time_bounds,
+    rewrite_without_rows, write_manifest_parquet,
 };
 pub use data_file::{ColumnStats, DataFile, UNKNOWN_TIMESTAMPS, first_missing_offsets, first_offset_outside};
 pub use iceberg_table::{

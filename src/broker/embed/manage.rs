@@ -72,7 +72,16 @@ impl StreamHandle {
     /// [`StreamError::Operation`] if a limit is zero or the stream has a history guard.
     pub async fn retain(&self, limits: RetentionLimits) -> Result<(), StreamError> {
         let max_age_us = Some(limits.max_age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX)));
-        let update = RetentionUpdate { max_age_us, max_bytes: Some(limits.max_bytes) };
+        let update = RetentionUpdate { max_age_us, max_bytes: Some(limits.max_bytes), age_by_event_time: None };
+        self.run(move |service, stream| service.retain(stream, update, false)).await.map(drop)
+    }
+
+    /// Sets whether [`RetentionLimits::max_age`] is measured against event time instead of the broker's timestamps.
+    ///
+    /// # Errors
+    /// [`StreamError::Operation`] if the stream has no event-time column, or has a history guard.
+    pub async fn set_age_by_event_time(&self, is_set: bool) -> Result<(), StreamError> {
+        let update = RetentionUpdate { age_by_event_time: Some(is_set), ..RetentionUpdate::default() };
         self.run(move |service, stream| service.retain(stream, update, false)).await.map(drop)
     }
 

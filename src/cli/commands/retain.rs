@@ -23,11 +23,14 @@ pub(crate) struct RetentionCommandArgs {
     /// Stream name
     name: String,
     /// Maximum row age, such as 30d, 12h or 90s; none keeps rows forever [default: the current setting]
-    #[arg(long, value_name = "DURATION", value_parser = parse_max_age, required_unless_present_any = ["dry_run", "max_bytes"])]
+    #[arg(long, value_name = "DURATION", value_parser = parse_max_age, required_unless_present_any = ["dry_run", "max_bytes", "age_by"])]
     max_age: Option<Limit<Duration>>,
     /// Size limit of the stream's tables, such as 500MiB or 20GB; none removes it [default: the current setting]
     #[arg(long, value_name = "SIZE", value_parser = parse_max_bytes)]
     max_bytes: Option<Limit<u64>>,
+    /// Time against which a row's age is measured [default: the current setting, at first arrival]
+    #[arg(long, value_name = "TIME", value_parser = ["arrival", "event-time"])]
+    age_by: Option<String>,
     /// Print what would expire now and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -39,11 +42,19 @@ pub(crate) struct RetentionCommandArgs {
 
 /// Runs `retain`. Asks first if the new limits may expire rows at once.
 pub(crate) fn run(args: RetentionCommandArgs) -> CliResult {
-    let RetentionCommandArgs { name, max_age, max_bytes, dry_run, confirm, admin } = args;
-    let update @ RetentionUpdate { max_age_us, max_bytes } = retention_update(max_age, max_bytes);
+    let RetentionCommandArgs { name, max_age, max_bytes, age_by, dry_run, confirm, admin } = args;
+    let age_by_event_time = age_by.map(|time| time == "event-time");
+    let update = RetentionUpdate { age_by_event_time, ..retention_update(max_age, max_bytes) };
+    let RetentionUpdate { max_age_us, max_bytes, .. } = update;
     let target = admin.target()?;
     let call = |dry_run| -> CliResult<RetainedStream> {
-        target.call(AdminRequest::Retain(RetentionArgs { stream: name.clone(), max_age_us, max_bytes, dry_run }))
+        target.call(AdminRequest::Retain(RetentionArgs {
+            stream: name.clone(),
+            max_age_us,
+            max_bytes,
+            age_by_event_time,
+            dry_run,
+        }))
     };
     if dry_run {
         return admin.print(&call(true)?, |result| describe_preview(&name, result.preview.as_ref()));
@@ -52,6 +63,10 @@ pub(crate) fn run(args: RetentionCommandArgs) -> CliResult {
         let current = call(true)?;
         if let Some(preview) = &current.preview {
             confirm.confirm(&format!("{}. Continue?", describe_preview(&name, Some(preview))))?;
+        } else if age_by_event_time.unwrap_or(current.age_by_event_time && max_age_us.is_some())
+            && max_age_us.unwrap_or(current.retention_us).is_some()
+        {
+            confirm.confirm(&format!("rows of {name} with old event times may expire at once. Continue?"))?;
         } else if let Some(max_age_us) = max_age_us.flatten()
             && current.retention_us.is_none_or(|current_us| max_age_us < current_us)
             && may_have_rows_older_than(&target, &name, max_age_us)?
@@ -69,7 +84,11 @@ pub(crate) fn run(args: RetentionCommandArgs) -> CliResult {
     {
         print_stderr(format_args!("note: rows below offset {floor} expire at the next maintenance pass"));
     }
-    let policy = RetentionPolicy { max_age_us: retained.retention_us, max_bytes: retained.retention_bytes };
+    let policy = RetentionPolicy {
+        max_age_us: retained.retention_us,
+        max_bytes: retained.retention_bytes,
+        age_by_event_time: retained.age_by_event_time,
+    };
     admin.print(&retained, |_| format!("{name} keeps rows {}", format_retention(policy)))
 }
 

@@ -45,7 +45,11 @@ fn as_text(report: &StreamDetails) -> String {
         (None, Some(at_us)) => format!("retired at {}", format_timestamp(at_us)),
         (None, None) => stream.state.to_string(),
     };
-    let retention = RetentionPolicy { max_age_us: report.retention_us, max_bytes: report.retention_bytes };
+    let retention = RetentionPolicy {
+        max_age_us: report.retention_us,
+        max_bytes: report.retention_bytes,
+        age_by_event_time: report.age_by_event_time && report.roles.time.is_some(),
+    };
     text += &format!("  {state}; next offset {end_offset}; rows are kept {}\n", format_retention(retention));
     if !report.roles.key.is_empty() {
         text += &format!("  key {}\n", printable(&report.roles.key.join(", ")));

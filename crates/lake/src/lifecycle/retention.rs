@@ -21,7 +21,7 @@ use super::context::DataRootStorageHandles;
 use super::delete::belongs_to_successor_stream;
 use super::error::LifecycleError;
 use super::finish_log::{manifest_rows, manifest_update, mark_table_retired, partly_expired_log, set_count};
-use super::retention_floor::{first_offset_newer_than, live_log_floor, size_floor};
+use super::retention_floor::{AgeCutoff, first_offset_newer_than, live_log_floor, size_floor};
 use super::timestamp::format_iso8601;
 use crate::metadata::{
     MetadataCopyWriteOrder, MetadataStore, MetadataVersion, StatisticsManifestUpdate, file_uri_to_path, is_inside,
@@ -239,15 +239,15 @@ async fn advance_floor(
 ) -> Result<RetentionOutcome, LifecycleError> {
     let before = &current.metadata;
     let mut metadata = before.clone();
-    let cutoff_us = before.retention.max_age_us.map(|age_us| now_us.saturating_sub(age_us));
+    let cutoff = AgeCutoff::of(before, now_us);
     let by_size = size_floor(storage, before).await?;
     let mut floor = None;
     let mut dropped = Vec::new();
     while floor.is_none() && !metadata.sealed_logs.is_empty() {
         let oldest = &metadata.sealed_logs[0];
-        floor = match cutoff_us {
+        floor = match cutoff {
             _ if by_size.is_some_and(|floor| floor >= oldest.end_offset) => None,
-            Some(cutoff_us) => first_retained_offset(storage, oldest, cutoff_us).await?,
+            Some(cutoff) => first_retained_offset(storage, oldest, cutoff).await?,
             None => Some(oldest.start_offset),
         };
         if floor.is_none() {
@@ -255,9 +255,9 @@ async fn advance_floor(
             dropped.push(ExpiredLogAwaitingDeletion { name: log.name, published: log.published });
         }
     }
-    let floor = match (floor, cutoff_us) {
+    let floor = match (floor, cutoff) {
         (Some(floor), _) => floor,
-        (None, Some(cutoff_us)) => live_log_floor(storage, &metadata, cutoff_us).await?,
+        (None, Some(cutoff)) => live_log_floor(storage, &metadata, cutoff).await?,
         (None, None) => metadata.live_log.start_offset,
     };
     // The erasures of a retired stream take offsets beyond the end of its last log.
@@ -299,9 +299,9 @@ async fn advance_floor(
 async fn first_retained_offset(
     storage: DataRootStorageHandles<'_>,
     log: &FinishedLogMetadata,
-    cutoff_us: i64,
+    cutoff: AgeCutoff<'_>,
 ) -> Result<Option<i64>, LifecycleError> {
-    if log.start_offset == log.end_offset || log.end_ts.is_some_and(|end_ts| end_ts <= cutoff_us) {
+    if log.start_offset == log.end_offset || log.end_ts.is_some_and(|end_ts| cutoff.covers(end_ts)) {
         return Ok(None);
     }
     if !log.has_timestamps() {
@@ -313,7 +313,7 @@ async fn first_retained_offset(
     };
     let files = table.files().await?;
     let layout = TableLayout::from_stream_metadata(&log.schema, &log.system_schema)?;
-    let first = first_offset_newer_than(storage.store, &layout, &files, cutoff_us).await?;
+    let first = first_offset_newer_than(storage.store, &layout, &files, log.start_offset, cutoff).await?;
     // If the Iceberg table was rolled back and lacks the log's last rows, stop expiring at the first missing row: its
     // age is unknown.
     let end = files.last().map_or(log.start_offset, |file| file.end);

@@ -4,6 +4,7 @@ use streamcast_columnar::TableLayout;
 use streamcast_store::ObjectStoreClient;
 use streamcast_table::{
     DataFile, FinishedLogMetadata, IcebergTable, LiveLogMetadata, StreamMetadata, first_offset_after,
+    first_offset_after_event_time,
 };
 
 use super::context::DataRootStorageHandles;
@@ -11,14 +12,48 @@ use super::error::LifecycleError;
 use super::file_reader::read_data_file;
 use super::finish_log::layout;
 
-/// Returns the lowest offset in `files` (in offset order) whose timestamp is above `cutoff_us`. Normally reads at most
-/// one file; files without timestamp bounds are all read until a match is found.
+/// The time up to which rows have exceeded the age limit.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct AgeCutoff<'a> {
+    pub(crate) time_us: i64,
+    /// The event-time column, if ages are measured against it.
+    pub(crate) column: Option<&'a str>,
+}
+
+impl<'a> AgeCutoff<'a> {
+    /// Returns the stream's cutoff at `now_us`, if it has an age limit.
+    pub(crate) fn of(metadata: &'a StreamMetadata, now_us: i64) -> Option<Self> {
+        let policy = metadata.retention;
+        let column = if policy.age_by_event_time { metadata.roles.time.as_deref() } else { None };
+        Some(Self { time_us: now_us.saturating_sub(policy.max_age_us?), column })
+    }
+
+    /// Whether rows whose broker timestamps are at most `max_ts_us` have all exceeded the limit.
+    pub(crate) fn covers(self, max_ts_us: i64) -> bool {
+        self.column.is_none() && max_ts_us <= self.time_us
+    }
+}
+
+/// Returns the lowest offset in `files` (in offset order) that is newer than `cutoff`. Rows below `from` have expired
+/// already. By the broker's timestamps this normally reads at most one file, and by event time one footer per file.
 pub(crate) async fn first_offset_newer_than(
     store: &ObjectStoreClient,
     layout: &TableLayout,
     files: &[DataFile],
-    cutoff_us: i64,
+    from: i64,
+    cutoff: AgeCutoff<'_>,
 ) -> Result<Option<i64>, LifecycleError> {
+    let cutoff_us = cutoff.time_us;
+    if let Some(column) = cutoff.column {
+        for file in files.iter().filter(|file| file.end > from) {
+            let (layout, column) = (layout.clone(), column.to_owned());
+            let search = move |source| first_offset_after_event_time(source, &layout, &column, from, cutoff_us);
+            if let Some(found) = read_data_file(store, file, search).await? {
+                return Ok(Some(found));
+            }
+        }
+        return Ok(None);
+    }
     for file in files.iter().filter(|file| file.ts_us.1 > cutoff_us) {
         if file.ts_us.0 > cutoff_us {
             return Ok(Some(file.start));
@@ -36,7 +71,7 @@ pub(crate) async fn first_offset_newer_than(
 pub(crate) async fn live_log_floor(
     storage: DataRootStorageHandles<'_>,
     metadata: &StreamMetadata,
-    cutoff_us: i64,
+    cutoff: AgeCutoff<'_>,
 ) -> Result<i64, LifecycleError> {
     let (stream, live): (&str, &LiveLogMetadata) = (&metadata.stream, &metadata.live_log);
     let layout = layout(stream, live)?;
@@ -47,12 +82,12 @@ pub(crate) async fn live_log_floor(
         Some(mut table) => table.files().await?,
         None => Vec::new(),
     };
-    let first = first_offset_newer_than(storage.store, &layout, &files, cutoff_us).await?;
+    let first = first_offset_newer_than(storage.store, &layout, &files, live.start_offset, cutoff).await?;
     // Do not move the retention floor past unexpired rows that the catalog lists but a deleted or rolled-back Iceberg
     // table lacks.
     let end = files.last().map_or(i64::MIN, |file| file.end);
     let mut sealed = known.iter().flat_map(|known| known.files.iter());
-    let first_missing = sealed.find(|file| file.end > end && file.ts_us.1 > cutoff_us).map(|file| file.start);
+    let first_missing = sealed.find(|file| file.end > end && !cutoff.covers(file.ts_us.1)).map(|file| file.start);
     let floor = [first, first_missing, known.as_ref().map(|known| known.published_end)].into_iter().flatten().min();
     Ok(floor.map_or(live.start_offset, |floor| floor.max(live.start_offset)))
 }

@@ -62,6 +62,7 @@ impl StreamManager {
         Ok(RetentionStatus {
             max_age_us: metadata.retention.max_age_us,
             max_bytes: metadata.retention.max_bytes,
+            age_by_event_time: metadata.retention.age_by_event_time,
             first_offset: first,
             pending: metadata.pending.map(|pending| (pending.floor, pending.at)),
         })

@@ -53,6 +53,9 @@ pub enum RejectedOperation {
     #[error("a retention limit must be positive")]
     #[diagnostic(code(invalid_option))]
     InvalidRetention,
+    #[error("stream {0:?} has no event-time column to measure ages against")]
+    #[diagnostic(code(no_event_time), help("Name the column with `alter --time`."))]
+    NoEventTime(String),
     #[error("stream {stream:?} is declared {declared_in} {difference}")]
     #[diagnostic(code(create_conflicts_with_declaration), help("Change the declaration, or follow it."))]
     DeclaredDifferently { stream: String, declared_in: DeclarationSource, difference: String },

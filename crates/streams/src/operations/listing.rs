@@ -113,6 +113,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             roles: ColumnRoles::default(),
             retention_us: None,
             retention_bytes: None,
+            age_by_event_time: false,
             pending_floor: None,
             unsealed_rows: 0,
             unpublished_rows: 0,
@@ -126,6 +127,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         let report = self.root.report(name)?;
         (details.retention_us, details.retention_bytes) = (report.retention.max_age_us, report.retention.max_bytes);
         (details.unsealed_rows, details.unpublished_rows) = (report.unsealed_rows, report.unpublished_rows);
+        details.age_by_event_time = report.retention.age_by_event_time;
         details.roles = report.roles;
         details.pending_floor = report.pending_floor;
         details.logs = report.logs.into_iter().map(log_details).collect();

@@ -4,7 +4,6 @@ use serde_json::{Value, json};
 use streamcast_config::BrokerConfig;
 use streamcast_journal::{JournalAccess, JournalSettings, open_journal};
 use streamcast_lake::{BackupRestore, IncompleteRestoreMarker};
-use streamcast_proto::RetentionUpdate;
 
 use super::connections::ConnectionList;
 use super::context::StreamOperations;
@@ -62,8 +61,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             AdminRequest::Alter(args) => json!(self.alter(&args)?),
             AdminRequest::Migrate(args) => json!(self.migrate(&args)?),
             AdminRequest::Retain(args) => {
-                let update = RetentionUpdate { max_age_us: args.max_age_us, max_bytes: args.max_bytes };
-                json!(self.retain(&args.stream, update, args.dry_run)?)
+                json!(self.retain(&args.stream, args.update(), args.dry_run)?)
             }
             AdminRequest::Flush { stream, evict } => json!(self.flush(&stream, evict)?),
             AdminRequest::Retire { stream } => json!(self.retire(&stream)?),

@@ -94,6 +94,8 @@ pub struct StreamDetails {
     pub roles: ColumnRoles,
     pub retention_us: Option<i64>,
     pub retention_bytes: Option<u64>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub age_by_event_time: bool,
     /// Rows below this offset have expired and await deletion.
     pub pending_floor: Option<i64>,
     pub unsealed_rows: u64,
@@ -188,6 +190,8 @@ pub struct RetainedStream {
     pub name: String,
     pub retention_us: Option<i64>,
     pub retention_bytes: Option<u64>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub age_by_event_time: bool,
     /// Rows below this offset have expired and await deletion.
     pub pending_floor: Option<i64>,
     /// With `dry_run`, the effect that a retention pass would have now, if any.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 use streamcast_auth::AuthAction;
-use streamcast_proto::{ColumnRolesUpdate, json};
+use streamcast_proto::{ColumnRolesUpdate, RetentionUpdate, json};
 
 use super::admin_error::{AdminError, InvalidAdminRequest};
 
@@ -188,9 +188,21 @@ pub struct RetentionArgs {
     /// Maximum size of the stream's files, in bytes.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<Option<u64>>,
+    /// Whether a row's age is measured against its event time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub age_by_event_time: Option<bool>,
     /// Only reports what would expire now.
     #[serde(default)]
     pub dry_run: bool,
+}
+
+impl RetentionArgs {
+    /// Returns the requested change of the policy.
+    #[must_use]
+    pub fn update(&self) -> RetentionUpdate {
+        let Self { max_age_us, max_bytes, age_by_event_time, .. } = *self;
+        RetentionUpdate { max_age_us, max_bytes, age_by_event_time }
+    }
 }
 
 /// Body of the `restore` operation.

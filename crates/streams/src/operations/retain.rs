@@ -38,6 +38,9 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         if update.max_age_us.flatten().is_some_and(|us| us <= 0) || update.max_bytes == Some(Some(0)) {
             return Err(RejectedOperation::InvalidRetention.into());
         }
+        if update.age_by_event_time == Some(true) && self.root.report(name)?.roles.time.is_none() {
+            return Err(RejectedOperation::NoEventTime(name.to_owned()).into());
+        }
         let mut preview = None;
         if dry_run {
             preview = match self.root.preview_retention(name, update)? {
@@ -62,6 +65,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             name: name.to_owned(),
             retention_us,
             retention_bytes,
+            age_by_event_time: report.retention.age_by_event_time,
             pending_floor: report.pending_floor,
             preview,
         })
@@ -73,6 +77,9 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         let key = match () {
             () if configured.max_age_us.zip(update.max_age_us).is_some_and(|(a, b)| a != b) => "max_age",
             () if configured.max_bytes.zip(update.max_bytes).is_some_and(|(a, b)| a != b) => "max_bytes",
+            () if configured.age_by_event_time.zip(update.age_by_event_time).is_some_and(|(a, b)| a != b) => {
+                "age_by_event_time"
+            }
             () => return Ok(()),
         };
         let (declared_in, difference) = (DeclarationSource::Configuration, format!("with another {key}"));

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use streamcast_config::StreamConfig;
 use streamcast_journal::JournalHandle;
-use streamcast_proto::RetentionUpdate;
 
 use super::admin_error::{AdminError, AdminErrorKind};
 use super::context::StreamOperations;
@@ -85,8 +84,7 @@ impl StreamService {
             AdminRequest::Alter(args) => json!(self.alter(&args, None)?),
             AdminRequest::Migrate(args) => json!(self.migrate(&args, None)?),
             AdminRequest::Retain(args) => {
-                let update = RetentionUpdate { max_age_us: args.max_age_us, max_bytes: args.max_bytes };
-                json!(self.retain(args.stream.as_str().into(), update, args.dry_run)?)
+                json!(self.retain(args.stream.as_str().into(), args.update(), args.dry_run)?)
             }
             AdminRequest::Flush { stream, evict } => json!(self.flush(stream.as_str().into(), evict)?),
             AdminRequest::Retire { stream } => json!(self.retire(stream.as_str().into())?),

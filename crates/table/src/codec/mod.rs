@@ -22,7 +22,7 @@ pub use error::ParquetCodecError;
 pub use file_names::TableFileNames;
 pub use layout_metadata::StoredLayout;
 pub use merge::merge_files;
-pub use reader::event_time::{RowGroupTimeBounds, read_time_bounds};
+pub use reader::event_time::{RowGroupTimeBounds, first_offset_after_event_time, read_time_bounds};
 pub use reader::metadata::{read_arrow_bytes, read_parquet_metadata};
 pub use reader::row_group::RowGroupLayout;
 pub use reader::row_reader::{ParquetRow, ParquetRowReader, first_offset_after, read_data_file, read_offset_ranges};

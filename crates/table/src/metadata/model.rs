@@ -420,7 +420,7 @@ mod tests {
     fn metadata_round_trips() {
         let mut metadata = StreamMetadata::new("t", "fe0a68ae-5f92-4e01-82e8-427adb08b71d", live("t-v2", 21));
         metadata.sealed_logs.push(live("t", 1).seal(21, None, None));
-        metadata.retention = RetentionPolicy { max_age_us: Some(7), max_bytes: Some(9) };
+        metadata.retention = RetentionPolicy { max_age_us: Some(7), max_bytes: Some(9), age_by_event_time: true };
         metadata.pending = Some(PendingRetentionDeletion {
             floor: 3,
             at: 9,

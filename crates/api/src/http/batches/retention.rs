@@ -43,6 +43,9 @@ pub(crate) struct RetentionView {
     /// Size limit of the stream's published files; absent if there is none.
     #[schema(nullable = false)]
     max_bytes: Option<u64>,
+    /// Present, and true, if a row's age is measured against its event time.
+    #[schema(nullable = false)]
+    age_by_event_time: Option<bool>,
     /// Offset of the stream's oldest row that retention has not removed.
     first_offset: i64,
     /// Retention has scheduled the stream's files with rows below this offset for deletion; null if no deletion is
@@ -66,6 +69,9 @@ pub(crate) struct RetentionChange {
     /// Size limit of the stream's published files; null removes it.
     #[schema(minimum = 1, maximum = 1_125_899_906_842_624_u64)]
     max_bytes: Option<u64>,
+    /// Whether a row's age is measured against its event time instead of the broker's timestamp.
+    #[schema(nullable = false)]
+    age_by_event_time: Option<bool>,
 }
 
 /// Builds the router for the retention routes.
@@ -97,12 +103,17 @@ async fn change(request: &BatchApiRequestParts, body: Body) -> HandlerResult {
     let mut members = parse_json_object(&body)?;
     let mut limit = |name, max| members.shift_remove(name).map(|value| parse_limit(name, &value, max)).transpose();
     let (max_age_s, max_bytes) = (limit("maxAgeS", MAX_AGE_S)?, limit("maxBytes", MAX_BYTES)?);
-    if max_age_s.is_none() && max_bytes.is_none() {
+    let age_by_event_time = match members.shift_remove("ageByEventTime") {
+        None => None,
+        Some(Value::Bool(is_set)) => Some(is_set),
+        Some(_) => return Err(RequestError::invalid("ageByEventTime must be true or false").into()),
+    };
+    if max_age_s.is_none() && max_bytes.is_none() && age_by_event_time.is_none() {
         return Err(RequestError::invalid("maxAgeS or maxBytes is missing; give a limit, or null to remove it").into());
     }
     reject_unknown_members(&members)?;
     let max_age_us = max_age_s.map(|limit| limit.map(|seconds| seconds.cast_signed() * 1_000_000));
-    let update = RetentionUpdate { max_age_us, max_bytes };
+    let update = RetentionUpdate { max_age_us, max_bytes, age_by_event_time };
     let target = Arc::clone(&stream);
     let retained = request
         .service
@@ -148,6 +159,9 @@ fn retention_response(retention: &RetentionStatus) -> Response<Body> {
     });
     if let Some(max_bytes) = retention.max_bytes {
         text["maxBytes"] = json!(max_bytes);
+    }
+    if retention.age_by_event_time {
+        text["ageByEventTime"] = true.into();
     }
     json(StatusCode::OK, text.to_string())
 }

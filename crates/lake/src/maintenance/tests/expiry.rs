@@ -94,8 +94,11 @@ fn size_limit_keeps_the_newest_files_that_reach_it_across_logs() {
     let sizes: Vec<u64> =
         root.lake().catalog().find("t", "t").expect("known").files.iter().map(|file| file.size_bytes).collect();
     let mut outcome = |max_age_us, max_bytes| {
-        root.retain("t", RetentionUpdate { max_age_us: Some(max_age_us), max_bytes: Some(Some(max_bytes)) })
-            .expect("set");
+        root.retain(
+            "t",
+            RetentionUpdate { max_age_us: Some(max_age_us), max_bytes: Some(Some(max_bytes)), age_by_event_time: None },
+        )
+        .expect("set");
         previewed(&root, FIRST_FRAME_US + 3)
     };
     assert_eq!(outcome(None, 1), expired_to(201));

@@ -12,6 +12,8 @@ pub struct RetentionStatus {
     pub max_age_us: Option<i64>,
     /// Size limit of the stream's published files; `None` is unlimited.
     pub max_bytes: Option<u64>,
+    /// Whether a row's age is measured against its event time.
+    pub age_by_event_time: bool,
     /// Offset of the stream's oldest row that retention has not removed.
     pub first_offset: i64,
     /// Pending retention cutoff: the offset below which the stream's files are scheduled for deletion, and the time of

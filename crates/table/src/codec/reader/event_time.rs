@@ -1,13 +1,14 @@
-//! Reads the event-time bounds of a Parquet file's row groups from its footer.
+//! Searches a Parquet file by event time, with the bounds of its row groups.
 
 use std::ops::{Range, RangeInclusive};
 
 use parquet::file::metadata::RowGroupMetaData;
 use parquet::file::statistics::Statistics;
 use streamcast_columnar::{OFFSET_COLUMN, TableLayout, catch_decode_panic};
-use streamcast_proto::EventTimeColumn;
+use streamcast_proto::{Column, EventTimeColumn, Schema};
 
 use super::parquet_file::ParquetFile;
+use super::row_reader::ParquetRowReader;
 use super::source::ParquetSource;
 use crate::codec::error::ParquetCodecError;
 use crate::codec::stats::file_stats::group_int_bounds;
@@ -38,10 +39,47 @@ pub fn read_time_bounds(
         .map_err(|reason| ParquetCodecError::file(&name, reason))
 }
 
+/// Returns the lowest offset from `from` on whose row has an event time after `time_us`, if any. A row without an event
+/// time counts with the broker's timestamp. Reads no row group whose bounds rule it out.
+///
+/// # Errors
+/// [`ParquetCodecError::Unreadable`] if the file cannot be read.
+pub fn first_offset_after_event_time(
+    source: ParquetSource,
+    layout: &TableLayout,
+    column: &str,
+    from: i64,
+    time_us: i64,
+) -> Result<Option<i64>, ParquetCodecError> {
+    let time_ns = i128::from(time_us) * 1_000;
+    let may_be_later = |group: &&RowGroupTimeBounds| {
+        group.has_untimed_rows || group.times_ns.as_ref().is_some_and(|times_ns| *times_ns.end() > time_ns)
+    };
+    let groups = read_time_bounds(source.clone(), layout, column)?;
+    let Some(first) = groups.iter().filter(|group| group.offsets.end > from).find(may_be_later) else {
+        return Ok(None);
+    };
+    let schema = layout.schema();
+    let column = find_column(schema, column).and_then(|found| EventTimeColumn::resolve(&found.name, Some(schema)).ok());
+    let mut rows = ParquetRowReader::open(source, layout, first.offsets.start.max(from), i64::MAX)?;
+    while let Some(row) = rows.peek()? {
+        let event_ns = column.as_ref().and_then(|column| column.read_ns(row.line));
+        if event_ns.map_or(row.ts_us > time_us, |event_ns| event_ns > time_ns) {
+            return Ok(Some(row.offset));
+        }
+        rows.advance();
+    }
+    Ok(None)
+}
+
+/// Finds a column in the schema of any log. A migration can change the case of its name.
+fn find_column<'s>(schema: &'s Schema, name: &str) -> Option<&'s Column> {
+    schema.columns().iter().find(|column| column.name.eq_ignore_ascii_case(name))
+}
+
 fn time_bounds(file: &ParquetFile, column: &str) -> Result<Vec<RowGroupTimeBounds>, String> {
     let schema = file.layout().schema();
-    // A migration can change the case of a column's name.
-    let declared = schema.columns().iter().find(|declared| declared.name.eq_ignore_ascii_case(column));
+    let declared = find_column(schema, column);
     let is_absent = declared.is_none() && !schema.is_any_object();
     let leaf = declared.and_then(|declared| {
         let unit_ns = EventTimeColumn::resolve(&declared.name, Some(schema)).ok()?.unit_ns();
