@@ -19,6 +19,25 @@ class Actions(BrokerPage):
         self.broker.insert(name, [{"id": 1}])
         return self.page(f"/streams/{name}/settings", **options)
 
+    def test_event_time_and_unique_columns_are_set(self):
+        columns = {"id": {"type": "integer"}, "at": {"type": "string", "format": "date-time"}}
+        self.broker.admin("create", stream="timed", schema={"type": "object", "properties": columns, "required": ["id", "at"]})
+        with self.page("/streams/timed/settings", allowed=[400]) as page:
+            expect(page.locator("#retain-event-choice")).to_be_hidden()
+            page.locator("#roles-time").fill("id")
+            page.locator("#roles-button").click()
+            expect(page.locator("#roles-status")).to_contain_text("neither a timestamp")
+            for name, text in ("time", "at"), ("unique", "id"), ("window", "soon"):
+                page.locator(f"#roles-{name}").fill(text)
+            expect(page.locator("#roles-button")).to_be_disabled()
+            page.locator("#roles-window").fill("90s")
+            page.locator("#roles-button").click()
+            page.locator("#retain-event").check()
+            page.locator("#retain-button").click()
+            self.confirm(page)
+        shown = self.broker.admin("show", stream="timed")
+        self.assertEqual([shown[name] for name in ("time", "unique", "unique_window_us", "age_by_event_time")], ["at", ["id"], 90_000_000, True])
+
     def names(self):
         return [stream["name"] for stream in self.broker.admin("streams")["streams"]]
 

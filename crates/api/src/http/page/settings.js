@@ -1,7 +1,7 @@
 // The forms of a stream's settings tab. `reset` empties a form for another stream, and `show` receives each new description of the
 // stream. A form calls `onChanged` after its action.
 
-const UNIT_SECONDS = { d: 86400, h: 3600, m: 60, s: 1 }, MAX_RETENTION_S = 3155760000;
+const UNIT_SECONDS = { d: 86400, h: 3600, m: 60, s: 1 }, MAX_RETENTION_S = 3155760000, MAX_UNIQUE_WINDOW_S = 366 * 86400;
 const UNIT_BYTES = { TiB: 2 ** 40, TB: 1e12, GiB: 2 ** 30, GB: 1e9, MiB: 2 ** 20, MB: 1e6, KiB: 2 ** 10, kB: 1e3, B: 1 }, MAX_RETENTION_BYTES = 2 ** 50;
 
 /** Parses a number with one of `units`, such as "30d". Returns null for no limit, and NaN unless the value is from 1 to `max`. */
@@ -103,6 +103,68 @@ class ServingForm {
   }
 }
 
+/** Changes the key, the event-time column and the unique columns. */
+class RolesForm {
+  constructor(onChanged) {
+    Object.assign(this, { onChanged, form: byId("roles-form") });
+    onSubmit(this.form, () => this.submit());
+    this.form.addEventListener("input", () => { this.edited = true; this.validate(); });
+  }
+
+  reset() {
+    this.edited = false;
+    this.form.reset();
+    setFormEnabled(this.form, false);
+    setStatus(byId("roles-status"), "");
+  }
+
+  show(info) {
+    this.name = info.name;
+    const unknown = info.unique === undefined && (info.detailsError ?? "The current settings are unavailable.");
+    const reason = unavailableReason("Changing these columns", "control.mutate", info) || unknown;
+    if (!this.edited) {
+      const window = formatLimit(info.unique_window_us ? info.unique_window_us / 1e6 : null, UNIT_SECONDS);
+      this.shown = { key: (info.key ?? []).join(", "), time: info.time ?? "", unique: (info.unique ?? []).join(", "), window };
+      for (const [name, text] of Object.entries(this.shown)) if (byId(`roles-${name}`).value !== text) byId(`roles-${name}`).value = text;
+      setStatus(byId("roles-status"), "");
+    }
+    setFormEnabled(this.form, !reason);
+    if (reason) setStatus(byId("roles-status"), reason, "warn");
+    else byId("roles-button").disabled = this.changes() === null;
+  }
+
+  /** Returns the settings that the user changed as members of an `alter` request, or null if there are none or the window is invalid. */
+  changes() {
+    const text = (name) => byId(`roles-${name}`).value.trim(), isChanged = (name) => text(name) !== this.shown[name];
+    const seconds = isChanged("window") && text("unique") ? parseLimit(text("window") || "10m", UNIT_SECONDS, MAX_UNIQUE_WINDOW_S) ?? NaN : null;
+    setInvalid(byId("roles-window"), Number.isNaN(seconds));
+    const changes = {
+      ...(isChanged("key") && { key: splitColumns(text("key")) }),
+      ...(isChanged("time") && { time: text("time") || null }),
+      ...(isChanged("unique") && { unique: splitColumns(text("unique")) }),
+      ...(seconds && { unique_window_us: seconds * 1e6 }),
+    };
+    return Number.isNaN(seconds) || Object.keys(changes).length === 0 ? null : changes;
+  }
+
+  validate() {
+    byId("roles-button").disabled = this.changes() === null;
+    const isInvalid = byId("roles-window").getAttribute("aria-invalid") === "true";
+    setStatus(byId("roles-status"), isInvalid ? "The window must be from 1s to 366d, with the unit s, m, h or d." : "", "bad");
+  }
+
+  async submit() {
+    const changes = this.changes(), { name } = this;
+    if (!changes) return;
+    const { error } = await runAdmin("alter", { stream: name, ...changes });
+    if (this.name !== name) return;
+    if (error) { setStatus(byId("roles-status"), error, "bad"); return; }
+    showToast(`Changed the columns of ${displayName(name)}.`);
+    this.edited = false;
+    this.onChanged();
+  }
+}
+
 class RetentionForm {
   constructor(onChanged) {
     Object.assign(this, { onChanged, form: byId("retain-form"), age: byId("retain-age"), size: byId("retain-size") });
@@ -124,7 +186,9 @@ class RetentionForm {
     if (!this.edited) {
       this.shown = { age: formatLimit(info.retention_us ? info.retention_us / 1e6 : null, UNIT_SECONDS), size: formatLimit(info.retention_bytes ?? null, UNIT_BYTES) };
       for (const key of ["age", "size"]) if (this[key].value !== this.shown[key]) this[key].value = this.shown[key];
+      byId("retain-event").checked = Boolean(info.age_by_event_time);
     }
+    byId("retain-event-choice").hidden = !info.time;
     setFormEnabled(this.form, !reason);
     if (reason) setStatus(byId("retain-status"), reason, "warn");
     else this.validate();
@@ -142,6 +206,7 @@ class RetentionForm {
     const changes = {
       ...(formatLimit(seconds, UNIT_SECONDS) === this.shown.age ? {} : { max_age_us: seconds && seconds * 1e6 }),
       ...(formatLimit(bytes, UNIT_BYTES) === this.shown.size ? {} : { max_bytes: bytes }),
+      ...(byId("retain-event").checked === Boolean(this.info.age_by_event_time) ? {} : { age_by_event_time: byId("retain-event").checked }),
     };
     byId("retain-button").disabled = problem !== "" || Object.keys(changes).length === 0;
     return byId("retain-button").disabled ? null : changes;

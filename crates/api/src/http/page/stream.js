@@ -133,7 +133,7 @@ class StreamPage {
     this.history = new HistoryPanel(endOffsetOf);
     this.connections = new ConnectionsPanel(byId("tab-connections"), false);
     this.snippets = new ConnectPanel();
-    this.settings = [ServingForm, RetentionForm, MigrationForm, DeletionForm].map((Form) => new Form(reload));
+    this.settings = [ServingForm, RolesForm, RetentionForm, MigrationForm, DeletionForm].map((Form) => new Form(reload));
   }
 
   enter({ name, tab }) {
