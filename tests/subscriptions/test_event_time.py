@@ -212,5 +212,6 @@ class EventTime(EventTimeTestCase):
         for step in 1, 3:
             self.api.insert("wide", [{"id": key, "note": str(key % 700)} for key in range(0, 3_000, step)], returnEntryIds=False)
         expected = [key + 1 for key in range(3_000) if key % 3] + list(range(3_001, 4_001))
+        self.assertEqual(len(self.api.read("wide", snapshot="latest").json["entries"]), 1_000)
         self.assertEqual(self.pages("wide", 450, snapshot="latest"), expected)
         self.assertEqual(self.pages("wide", 2, snapshot="latest", where='{"note":"1"}'), [2, 702, 2_102, 2_802, 3_468])

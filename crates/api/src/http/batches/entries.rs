@@ -188,10 +188,9 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
     let permit = is_waiting.then(|| request.service.admit_reader(account.clone())).transpose()?;
     let hold_permits = |response: Response<Body>| response.map(|body| limit_chunk_size(body, permit));
     let mut range = range_params(&stream, &query)?;
-    let default_limit = if range.start == Some(RangeStart::Snapshot) { MAX_PAGE_ROWS } else { DEFAULT_PAGE_ROWS };
     let mut read = ReadRequest {
         after: start_offset(&stream, &query)?,
-        limit: query.count("limit", default_limit, MAX_PAGE_ROWS)?,
+        limit: query.count("limit", DEFAULT_PAGE_ROWS, MAX_PAGE_ROWS)?,
         filter: query.get("where").map(|text| request.service.filter(&stream, text, account.as_ref())).transpose()?,
         projection: query.get("columns").map(|names| request.service.projection(&stream, names)).transpose()?,
         is_following: !wait.is_zero(),
