@@ -33,7 +33,8 @@ class ColumnRoles(EventTimeTestCase):
         self.assertEqual(self.api.call("PATCH", "/v1/streams/patched", {"time": "at", "unique": ["note", "id"]}).status, 200)
         declaration = {"schema": schema(), "storage_profile": "local", "initialization": "create_if_absent", "time": "at", "unique": ["note", "id"]}
         change(self.broker.port, "PUT", "streams/declared", None, declaration)
-        change(self.broker.port, "PUT", "streams/declared/desired", request(self.broker.port, "GET", "streams/declared")["revision"], {"state": "serving"})
+        revision = request(self.broker.port, "GET", "streams/declared")["revision"]
+        change(self.broker.port, "PUT", "streams/declared/desired", revision, {"state": "serving"})
         names = ["http", "cli", "altered", "patched", "declared"]
         for name in names:
             self.assertEqual(self.roles(name), STORED, name)

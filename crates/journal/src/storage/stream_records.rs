@@ -12,20 +12,19 @@ use crate::error::JournalError;
 /// A stream's record and the timestamp of its last row in microseconds.
 pub(crate) type StreamRecordWithLastTimestamp = (JournalStreamMetadata, Option<i64>);
 
-/// Returns the query for all records. They are validated before the journal is migrated, so a column may be missing.
-fn select_records(connection: &Connection) -> rusqlite::Result<String> {
-    let unique_key = if connection.column_exists(None, "streams", "unique_key")? { "unique_key" } else { "NULL" };
-    Ok(format!(
-        "SELECT id, name, stream_id, schema, sort_by, exactly_once, first_offset, floor, end_offset, created_us, log,
-                last_ts_us, {unique_key} FROM streams"
-    ))
+const COLUMNS: &str = "id, name, stream_id, schema, sort_by, exactly_once, first_offset, floor, end_offset,
+                       created_us, log, last_ts_us";
+
+/// Returns the expression for a record's unique key. Records are read before the journal is migrated to have that column.
+fn unique_key_column(connection: &Connection) -> rusqlite::Result<&'static str> {
+    Ok(if connection.column_exists(None, "streams", "unique_key")? { "unique_key" } else { "NULL" })
 }
 
 /// Reads all streams in id order, validating each stream's end offset and marks.
 pub(crate) fn all(connection: &Connection, path: &Path) -> Result<Vec<StreamRecordWithLastTimestamp>, JournalError> {
     let fail = |source| JournalError::sql("read the streams", path, source);
-    let select = select_records(connection).map_err(fail)?;
-    let mut statement = connection.prepare(&format!("{select} ORDER BY id")).map_err(fail)?;
+    let sql = format!("SELECT {COLUMNS}, {} FROM streams ORDER BY id", unique_key_column(connection).map_err(fail)?);
+    let mut statement = connection.prepare(&sql).map_err(fail)?;
     let rows = statement.query_map([], |row| Ok((read_record(row)?, row.get::<_, Option<i64>>(11)?))).map_err(fail)?;
     let streams: Vec<StreamRecordWithLastTimestamp> =
         rows.map(|row| with_checked_end(connection, path, row.map_err(fail)?)).collect::<Result<_, JournalError>>()?;
@@ -40,11 +39,10 @@ pub(crate) fn find(
     name: &str,
 ) -> Result<Option<StreamRecordWithLastTimestamp>, JournalError> {
     let fail = |source| JournalError::sql("read a stream", path, source);
-    let select = select_records(connection).map_err(fail)?;
+    let sql =
+        format!("SELECT {COLUMNS}, {} FROM streams WHERE name = ?1", unique_key_column(connection).map_err(fail)?);
     let found = connection
-        .query_row(&format!("{select} WHERE name = ?1"), [name], |row| {
-            Ok((read_record(row)?, row.get::<_, Option<i64>>(11)?))
-        })
+        .query_row(&sql, [name], |row| Ok((read_record(row)?, row.get::<_, Option<i64>>(11)?)))
         .optional()
         .map_err(fail)?;
     found.map(|found| with_checked_end(connection, path, found)).transpose()

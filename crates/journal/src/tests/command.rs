@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rusqlite::Connection;
-use streamcast_proto::{EmptyOffsetRange, RowErasureRecord, json};
+use streamcast_proto::{EmptyOffsetRange, RowErasureRecord, UniqueKey, json};
 use streamcast_sys::SharedStreamState;
 
 use super::registry::{accept, declaration};
@@ -52,6 +52,10 @@ fn every_command() -> Vec<Command> {
         Command::create_stream(&spec("undone"), None),
         Command::UndoCreate { stream: 3 },
         Command::SetExactlyOnce { stream: 2, exactly_once: false },
+        Command::SetUniqueKey {
+            stream: 2,
+            unique: Some(UniqueKey { columns: vec!["id".to_owned()], window_us: 1_000 }),
+        },
         Command::SetValidator { stream: 1, source: Some("2 > 1".to_owned()) },
         Command::Erase { stream: 1, offsets: vec![2], idempotency_key: Some(key), now_us: 50 },
         Command::PurgeErased { stream: 1, cursor: ErasedRowPurgeCursor::since(4) },

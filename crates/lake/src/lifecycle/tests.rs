@@ -15,7 +15,7 @@ use streamcast_table::{IcebergTable, InputFile, PendingRetentionDeletion, Stream
 use super::bulk_load::BulkLoadError;
 use super::reconciliation::reconcile_journal;
 use super::retention::run_retention;
-use super::retention_floor::first_offset_newer_than;
+use super::retention_floor::{AgeCutoff, first_offset_newer_than};
 use super::*;
 use crate::MetadataError;
 use crate::lifecycle::finish_log;
@@ -339,7 +339,10 @@ fn retention_floor_is_found_without_timestamp_bounds() {
     files[1].ts_us = UNKNOWN_TIMESTAMPS;
     assert_eq!(finish_log::timestamp_range(&files), None, "unknown bounds are stored as null");
     files.iter_mut().for_each(|file| file.ts_us = UNKNOWN_TIMESTAMPS);
-    let found = |cutoff_us| lake.block_on(first_offset_newer_than(store, &layout, &files, cutoff_us)).expect("checked");
+    let found = |time_us| {
+        let cutoff = AgeCutoff { time_us, column: None };
+        lake.block_on(first_offset_newer_than(store, &layout, &files, 0, cutoff)).expect("checked")
+    };
     assert_eq!(
         [newest_us[0] - 1, newest_us[0], newest_us[1], newest_us[2]].map(found),
         [Some(1), Some(6), Some(9), None]
