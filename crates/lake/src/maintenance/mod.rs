@@ -23,6 +23,7 @@ pub(crate) mod shutdown;
 pub(crate) mod stream_state;
 mod stream_table;
 pub(crate) mod tasks;
+mod time_bounds;
 
 pub(crate) use consistency::newer_files::find_newer_file;
 pub use error::MaintenanceError;

@@ -45,6 +45,10 @@ pub struct BorrowedGreetingFrame<'a> {
     pub conflate: Option<(&'a [String], u32)>,
     /// The subscriber's `columns=` list. Omitted from the JSON if `None`.
     pub columns: Option<&'a RowProjection>,
+    /// Name of the stream's event-time column. Omitted from the JSON if `None`.
+    pub time: Option<&'a str>,
+    /// The `since=` time in microseconds since the Unix epoch, if it selects by event time. Omitted if `None`.
+    pub since_us: Option<i64>,
     /// The `until=` time in microseconds since the Unix epoch. Omitted from the JSON if `None`.
     pub until_us: Option<i64>,
     /// The snapshot that precedes the replay. Omitted from the JSON if `None`.
@@ -131,6 +135,14 @@ impl BorrowedGreetingFrame<'_> {
         }
         if let Some(projection) = self.columns {
             push_names(&mut out, "columns", projection.names());
+        }
+        if let Some(column) = self.time {
+            push_key(&mut out, "time");
+            push_string(&mut out, column);
+        }
+        if let Some(since_us) = self.since_us {
+            push_key(&mut out, "since");
+            push_i64(&mut out, since_us);
         }
         if let Some(until_us) = self.until_us {
             push_key(&mut out, "until");
@@ -231,6 +243,12 @@ pub struct GreetingFrame {
     /// Names of the fields in each row, if the subscriber requested a projection.
     #[serde(default)]
     pub columns: Option<Vec<String>>,
+    /// Name of the stream's event-time column, if it has one (docs/reference/protocol.md#event-time).
+    #[serde(default)]
+    pub time: Option<String>,
+    /// The `since=` time in microseconds since the Unix epoch, if it selects by event time.
+    #[serde(default)]
+    pub since: Option<i64>,
     /// The `until=` time in microseconds since the Unix epoch, if the subscription has one.
     #[serde(default)]
     pub until: Option<i64>,
@@ -319,6 +337,8 @@ mod tests {
             filter: Some("{\"a\":1.0}"),
             conflate: Some((&["a".to_owned(), "b\"".to_owned()], 250)),
             columns: None,
+            time: None,
+            since_us: None,
             until_us: None,
             snapshot: None,
             format: WireFormat::Json,
@@ -367,6 +387,8 @@ mod tests {
             schema: Some(&"{}".into()),
             stream_id: Some("id"),
             conflate: Some((&columns, 100)),
+            time: Some("at"),
+            since_us: Some(7),
             until_us: Some(9),
             snapshot: Some(SnapshotSummary { rows: 1, end_offset: 2 }),
             publisher: Some(PublisherResumePositionRef { id: "p", last_seq: 3, last_offset: Some(5), digest: None }),
@@ -385,6 +407,8 @@ mod tests {
             metadata: None,
             metadata_hint: None,
             conflate: Some(columns.to_vec()),
+            time: Some("at".to_owned()),
+            since: Some(7),
             until: Some(9),
             snapshot: Some(SnapshotSummary { rows: 1, end_offset: 2 }),
             publisher: Some(PublisherResumePosition {

@@ -52,6 +52,10 @@ pub(crate) struct RetentionView {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     max_bytes: Option<u64>,
+    /// Present, and true, if a row's age is measured against its event time.
+    #[schema(nullable = false)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    age_by_event_time: Option<bool>,
 }
 
 /// Request to change a stream's retention limits. An omitted limit keeps its value.
@@ -66,6 +70,9 @@ pub(crate) struct RetentionChange {
     /// Size limit of the stream's published files; null removes it.
     #[schema(minimum = 1, maximum = 1_125_899_906_842_624_u64)]
     max_bytes: Option<u64>,
+    /// Whether a row's age is measured against its event time instead of the broker's timestamp.
+    #[schema(nullable = false)]
+    age_by_event_time: Option<bool>,
 }
 
 /// Builds the router for the retention routes.
@@ -97,12 +104,17 @@ async fn change(request: &BatchApiRequestParts, body: Body) -> HandlerResult {
     let mut members = parse_json_object(&body)?;
     let mut limit = |name, max| members.shift_remove(name).map(|value| parse_limit(name, &value, max)).transpose();
     let (max_age_s, max_bytes) = (limit("maxAgeS", MAX_AGE_S)?, limit("maxBytes", MAX_BYTES)?);
-    if max_age_s.is_none() && max_bytes.is_none() {
+    let age_by_event_time = match members.shift_remove("ageByEventTime") {
+        None => None,
+        Some(Value::Bool(is_set)) => Some(is_set),
+        Some(_) => return Err(RequestError::invalid("ageByEventTime must be true or false").into()),
+    };
+    if max_age_s.is_none() && max_bytes.is_none() && age_by_event_time.is_none() {
         return Err(RequestError::invalid("maxAgeS or maxBytes is missing; give a limit, or null to remove it").into());
     }
     reject_unknown_members(&members)?;
     let max_age_us = max_age_s.map(|limit| limit.map(|seconds| seconds.cast_signed() * 1_000_000));
-    let update = RetentionUpdate { max_age_us, max_bytes };
+    let update = RetentionUpdate { max_age_us, max_bytes, age_by_event_time };
     let target = Arc::clone(&stream);
     let retained = request
         .service
@@ -146,6 +158,7 @@ fn retention_response(retention: &RetentionStatus) -> Response<Body> {
         pending_floor: retention.pending.map(|(floor, _)| floor),
         pending_since: retention.pending.map(|(_, at_us)| rfc3339_millis(at_us)),
         max_bytes: retention.max_bytes,
+        age_by_event_time: retention.age_by_event_time.then_some(true),
     };
     serialized(StatusCode::OK, &view)
 }
