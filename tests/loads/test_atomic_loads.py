@@ -7,6 +7,7 @@ import random
 import subprocess
 import threading
 import time
+import urllib.request
 
 import pyarrow as pa
 import pytest
@@ -143,6 +144,21 @@ def test_only_subscribers_who_asked_for_history_get_a_backfill():
             assert snapshot.ids(4) == [1, 2, 3, 4]
             assert resumed.ids(5) == [10, 11, 2, 3, 4]
             assert last.ids(6) == [1, 10, 11, 2, 3, 4]
+
+
+@pytest.mark.parametrize(("query", "expected"), [("after=head", [2, 3]), ("snapshot=latest", [1, 2, 3]), ("offset=2", [10, 2, 11, 12, 3])])
+def test_an_event_stream_of_new_rows_skips_backfills(query, expected):
+    with Market() as market:
+        market.create("--key", "symbol", "--time", "at")
+        market.send(trade(1))
+        request = urllib.request.Request(f"http://127.0.0.1:{market.port}/v1/streams/s/entries?{query}", headers={"Accept": "text/event-stream"})
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as events:
+            market.tool("ingest", "s", market.file("a.csv", [trade(10, month=2)]))
+            market.send(trade(2))
+            market.tool("ingest", "s", market.file("b.csv", [trade(11, month=2), trade(12, month=2)]))
+            market.send(trade(3))
+            entries = (json.loads(line[5:])["entry"] for line in events if b'"entry"' in line)
+            assert [entry["id"] for entry in itertools.islice(entries, len(expected))] == expected
 
 
 def test_a_live_subscriber_that_falls_back_to_a_replay_still_skips_backfills():

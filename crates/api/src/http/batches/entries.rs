@@ -226,7 +226,9 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
             let is_relative = last_event.is_none() && (range.start.is_some() || after(&query) == Some("head"));
             let start_format = query.get("lastEventId").map_or(StartCursorFormat::IdOnly, |_| StartCursorFormat::Event);
             let start_format = is_relative.then_some(start_format);
-            streaming::events(&request, stream, read, query.get("where"), start_format).await.map(hold_permits)
+            let skips_backfills = last_event.is_none() && (read.snapshot().is_some() || after(&query) == Some("head"));
+            let filter = query.get("where");
+            streaming::events(&request, stream, read, filter, start_format, skips_backfills).await.map(hold_permits)
         }
         ResponseFormat::Arrow if is_download => streaming::arrow(&request, stream, read).await.map(hold_permits),
         ResponseFormat::Arrow => {

@@ -8,7 +8,7 @@ use streamcast_columnar::ArrowRowFormat;
 use streamcast_journal::StoredRow;
 
 use super::coalesce::{CachedReadPage, MAX_CACHED_READ_BYTES};
-use super::page::{NEAR_HEAD_OFFSETS, ReadRequest};
+use super::page::{NEAR_HEAD_OFFSETS, PageOfRows, ReadRequest};
 use crate::ErrorKind;
 use crate::entries::error::RequestError;
 use crate::entries::limits::MAX_PAGE_ROWS;
@@ -68,6 +68,7 @@ pub struct StreamingRead {
     is_out_of_memory: bool,
     /// Set if further chunks are read as record batches in this format.
     batch_format: Option<ArrowRowFormat>,
+    skips_backfills: bool,
 }
 
 impl StreamingRead {
@@ -92,12 +93,13 @@ impl StreamingRead {
             watch: None,
             is_out_of_memory: false,
             batch_format: None,
+            skips_backfills: false,
         };
         follower.first = Some(follower.read().await?);
         Ok(follower)
     }
 
-    /// Starts a read that follows the stream indefinitely.
+    /// Starts a read that follows the stream indefinitely. A reader who asked only for new rows `skips_backfills`.
     ///
     /// # Errors
     /// As [`StreamService::read_until`].
@@ -105,6 +107,7 @@ impl StreamingRead {
         service: Arc<StreamService>,
         stream: Arc<DurableStream>,
         request: ReadRequest,
+        skips_backfills: bool,
     ) -> Result<Self, RequestError> {
         let (watch, request) =
             (Some(service.waiters.watch(stream.journal_id)), ReadRequest { is_following: true, ..request });
@@ -117,6 +120,7 @@ impl StreamingRead {
             watch,
             is_out_of_memory: false,
             batch_format: None,
+            skips_backfills,
         };
         follower.first = Some(follower.read().await?);
         Ok(follower)
@@ -176,8 +180,10 @@ impl StreamingRead {
                 }
                 Some(watch) => {
                     let (request, max_bytes) = self.next_request();
-                    let next = self.service.read_next(&self.stream, &request, watch, max_bytes, deadline).await;
-                    next.inspect(|next| self.request.after = next.next)
+                    match self.service.read_next(&self.stream, &request, watch, max_bytes, deadline).await {
+                        Ok(page) => self.advance(page).await,
+                        Err(error) => Err(error),
+                    }
                 }
             };
             // On error `Busy` (a large row did not fit in the memory budget), sleep and retry: the HTTP response has
@@ -225,6 +231,23 @@ impl StreamingRead {
                 CachedReadPage::new(self.service.read_until(&self.stream, &self.request, until, CHUNK_BYTES).await?)
             }
         };
+        self.advance(page).await
+    }
+
+    /// Moves the read past `page`, and returns the page without the rows of a backfill that the reader skips.
+    async fn advance(&mut self, mut page: Arc<CachedReadPage>) -> Result<Arc<CachedReadPage>, RequestError> {
+        let from = self.request.after.unwrap_or(self.stream.served.first_offset);
+        let backfill = self.skips_backfills.then(|| self.stream.served.shared.backfills.at_or_above(from));
+        match backfill.flatten().filter(|backfill| Some(backfill.start) < page.next) {
+            Some(backfill) if backfill.start <= from => {
+                page = CachedReadPage::new(PageOfRows { next: Some(backfill.end), ..PageOfRows::default() });
+            }
+            Some(backfill) => {
+                let before = self.service.read_until(&self.stream, &self.request, Some(backfill.start), CHUNK_BYTES);
+                page = CachedReadPage::new(before.await?);
+            }
+            None => {}
+        }
         self.request.after = page.next;
         Ok(page)
     }
