@@ -18,13 +18,13 @@ class UntrustedText(CliTestCase):
         self.root = "--root", self.broker.root
 
     async def test_csv_has_no_formulas_and_raw_csv_can_be_loaded_again(self):
-        names = ["=SUM(A1:A2)", "-x", "\t@a", "'quoted", "a=b"]
+        names = ["=SUM(A1:A2)", "-x", "\t@a", "'quoted", "a=b", " padded ", "\\N"]
         await self.broker.publish("r", *(row(number - 9, name) for number, name in enumerate(names)))
         escaped = await self.command("query", "--format", "csv", SQL, *self.root)
         served = await http(self.broker.port, "POST", "/v1/query", headers={"Accept": "text/csv"}, body=json.dumps({"sql": SQL}).encode())
         self.assertEqual(served.text, escaped)
         cells = list(csv.reader(io.StringIO(escaped)))[1:]
-        self.assertEqual([name for *_, name in cells], ["'=SUM(A1:A2)", "'-x", "'\t@a", "'quoted", "a=b"])
+        self.assertEqual([name for *_, name in cells], ["'=SUM(A1:A2)", "'-x", "'\t@a", "'quoted", "a=b", " padded ", "\\N"])
         self.assertEqual(cells[0][:2], ["-9", "-8.5"])
         file = self.broker.home / "out.csv"
         await self.command("query", "--format", "csv-raw", "--output", file, SQL, *self.root)

@@ -113,7 +113,9 @@ impl CsvWriter {
 
     fn push_field(&self, out: &mut Vec<u8>, cell: &[u8], is_text: bool) {
         // Spreadsheets may also split at semicolons and tabs, which would let a formula begin inside a cell.
-        let is_quoted = cell.is_empty() || cell.iter().any(|byte| b",;\t\"\r\n".contains(byte));
+        // Readers trim the spaces around an unquoted cell, and take `\N` for null.
+        let is_quoted = matches!(cell, [] | [b' ', ..] | [.., b' '] | b"\\N")
+            || cell.iter().any(|byte| b",;\t\"\r\n".contains(byte));
         if is_quoted {
             out.push(b'"');
         }
