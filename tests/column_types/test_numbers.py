@@ -35,6 +35,13 @@ class NumberTests(ApiCase):
         path.write_text(json.dumps(schema))
         self.broker.tool("migrate", name, "--schema", path)
 
+    async def test_arrow_value_that_its_column_would_round_is_refused(self):
+        def publish(value) -> int:
+            return self.api.call("POST", "/v1/streams/floats/entries", write(pa.table({"x": [value]})), {"Content-Type": MEDIA_TYPE}).status
+
+        self.assertEqual([publish(value) for value in (0.123456789, LONG, 2**24 + 1, 0.1)], [422, 422, 422, 200])
+        self.assertEqual(len(self.api.read("floats").json["entries"]), 1)
+
     async def test_digits_survive_every_way_in_and_out(self):
         self.api.create("raw")
         path = "/v1/streams/raw/entries"

@@ -156,7 +156,7 @@ class Create(BrokerPage):
             with self.page("/create", width=width, scheme=scheme) as page:
                 self.choose_sample(page, "quotes.csv", CSV)
                 expect(self.column(page, 0, "type")).to_have_value("timestamp")
-                expect(self.column(page, 2, "scale")).to_have_value("21")
-                expect(page.locator("#create-schema")).to_have_value(re.compile(r"decimal\(38,21\)"))
+                expect(self.column(page, 2, "scale")).to_have_value("25")
+                expect(page.locator("#create-schema")).to_have_value(re.compile(r"decimal\(38,25\)"))
                 self.assert_readable(page)
                 self.screenshot(page, f"create-{width}")

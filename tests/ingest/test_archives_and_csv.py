@@ -44,11 +44,34 @@ def test_every_compression_around_every_format_is_detected_by_content(loader):
 
 def test_zip_members_load_in_order_and_are_named_in_errors(loader):
     loader.create(id=INTEGER, px=NUMBER)
-    members = {"b/": b"", "b/2.csv": CSV, "__MACOSX/b/._2.csv": b"\0\5", "a.tsv.gz": gzip.compress(b"px\tid\n1\t3\n")}
+    members = {"b/": b"", "b/2.csv": CSV, "__MACOSX/b/._2.csv": b"\0\5", "a.tsv": b"px\tid\n1\t3\n"}
     loader.refuse(loader.write("a.zip", zipped(members | {"c.csv": CSV + b"x,1\n"})), says=["row 3 of a.zip:c.csv", '"id"', "(value: x)"])
-    loader.refuse(loader.write("a.zip", zipped(members | {"README": b"Prices\n"})), says=["a.zip:README"])
+    loader.refuse(loader.write("a.zip", zipped(members | {"other": b"Prices\n"})), says=["a.zip:other"])
     loader.ingest(loader.write("a.zip", zipped(members)), "--skip-rows", "1")
     assert loader.columns()["id"] == [2, 3]
+
+
+def test_notes_in_a_zip_are_skipped_and_text_files_with_rows_are_not(offline):
+    notes = {"README": b"id,px\n", "terms.pdf": b"%PDF", "doc/Hinweise.txt": b"All prices are in euros, and net.\nNo warranty\n"}
+    file = offline.write("a.zip", zipped(notes | {"a.csv": CSV, "b.txt": b"Trades of the day\nid,px\n3,1\n"}))
+    offline.run("create", "s", "--from", file)
+    assert offline.ingest(file).count("holds no rows") == 3
+    assert offline.columns() == {"id": [1, 2, 3], "px": [0.25, 0.5, 1]}
+    assert "no data files" in offline.ingest(offline.write("b.zip", zipped({"README": b"Prices\n"})), fails=True)
+
+
+def test_second_layer_of_compression_is_refused(offline):
+    offline.create(id=INTEGER, px=NUMBER)
+    for outer in COMPRESSIONS:
+        for inner in COMPRESSIONS:
+            assert "compressed twice" in offline.ingest(offline.write("a", outer(inner(CSV))), fails=True)
+
+
+def test_line_limit_applies_before_the_end_of_an_archive(offline):
+    offline.create(id=INTEGER, px=NUMBER)
+    # The truncated end would be another error.
+    archive = zstandard.compress(CSV) + zstandard.compress(b"7" * (1 << 20)) * 70
+    assert "line is longer than" in offline.ingest(offline.write("a", archive[:-1]), fails=True)
 
 
 def test_truncated_or_corrupt_archive_loads_nothing(offline):

@@ -1,4 +1,4 @@
-"""Times, decimals and NaN convert exactly, with a warning, or not at all."""
+"""Times, decimals and NaN convert exactly or not at all."""
 
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -9,6 +9,7 @@ import pytest
 
 from ingest.loader import DATE_TIME, INTEGER, NUMBER, decimal, epoch, nullable
 
+FLOAT = NUMBER | {"format": "float"}
 SECONDS = 1_750_000_000
 INSTANT = datetime.fromtimestamp(SECONDS, UTC)
 PER_SECOND = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
@@ -44,6 +45,10 @@ def test_one_instant_has_one_value_in_every_unit(loader):
     (nullable(NUMBER), pa.array([None, 1], pa.duration("ms")), ["milliseconds"]),
     (decimal(5, 2), [0.25, 0.125], ["0.125"]),
     (decimal(5, 2), [Decimal("999.990"), Decimal("1000.000")], ["1000.000"]),
+    (NUMBER, [Decimal("0.10000000"), Decimal("1234567890.12345678")], ["would round", "1234567890.12345678"]),
+    (FLOAT, [0.1, 0.123456789], ["would round", "0.123456789"]),
+    (epoch("ms"), [SECONDS * 10**3, SECONDS], ["1970-01-21", "--epoch-unit"]),
+    (epoch("s"), [SECONDS, 20250304], ["1970-08-23", "--epoch-unit"]),
     (NUMBER, [1.0, float("nan")], ["NaN"]),
     (nullable(NUMBER), [float("nan"), float("inf")], ["inf"]),
 ])  # fmt: skip
@@ -93,10 +98,32 @@ def test_decimals_keep_every_digit(loader):
     assert loader.columns()["v"] == list(map(Decimal, [long, "1E-8", long, "39432.48", "1.5"]))
 
 
-def test_nan_and_rounding_are_reported(offline):
+def test_nan_is_a_missing_value(offline):
     offline.create(v=nullable(NUMBER), n=nullable(INTEGER))
-    for file in (arrow_file(offline, "a.arrow", v=[float("nan")], n=[float("nan")]), offline.write("a.csv", "v,n\nNaN,nan\n")):
-        assert offline.ingest(file).count("NaN, which was loaded as null") == 2
-    assert offline.ingest(offline.write("b.csv", "v,n\n0.30000000000000004,1.0\n")) == ""
-    assert "rounded" in offline.ingest(offline.write("b.csv", "v,n\n9007199254740993,\n"))
-    assert offline.columns() == {"v": [None, None, 0.1 + 0.2, 2**53], "n": [None, None, 1, None]}
+    files = [offline.write("a.csv", "v,n\nNaN,nan\n"), offline.write("a.ndjson", '{"v": NaN, "n": "NaN"}')]
+    assert offline.ingest(arrow_file(offline, "a.arrow", v=[float("nan")], n=[float("nan")]), *files) == ""
+    assert offline.columns() == {"v": [None] * 3, "n": [None] * 3}
+
+
+@pytest.mark.parametrize("spec, kept, rounded", [
+    (NUMBER, ["0.30000000000000004", "1.000000000000000056e-01", "9007199254740994"], ["9007199254740993", "0.1234567890123456789", "1e-400"]),
+    (FLOAT, ["0.1", "187.149994", "187.14999389648438"], ["16777217", "187.149991"]),
+])  # fmt: skip
+def test_text_is_never_rounded(offline, spec, kept, rounded):
+    offline.create(v=spec)
+    for template, name in ("v\n%s\n", "a.csv"), ('{"v":%s}', "a.ndjson"):
+        for number in rounded:
+            offline.refuse(offline.write(name, template % number), says=['column "v"', "would round", number])
+        offline.ingest(*(offline.write(f"{index}{name}", template % number) for index, number in enumerate(kept)))
+    loaded = offline.table()["v"]
+    assert loaded.to_pylist() == pa.array(map(float, kept * 2), loaded.type).to_pylist()
+
+
+def test_implausible_epoch_in_text_needs_an_option(offline):
+    offline.create(at=epoch("ms"))
+    files = [offline.write("a.csv", f"at\n{SECONDS}\n"), offline.write("a.ndjson", f'{{"at":{SECONDS}}}')]
+    for file in files:
+        offline.refuse(file, says=['"at"', "1970-01-21", "--epoch-unit", "--any-epoch"])
+    offline.ingest(*files, "--any-epoch")
+    offline.ingest(offline.write("b.csv", "at\n20250615\n0\n"))
+    assert offline.columns()["at"] == [SECONDS, SECONDS, 1_749_945_600_000, 0]

@@ -192,7 +192,7 @@ class IngestFormats(unittest.TestCase):
         table = pa.table({"a": [10, None, -(2**53) - 1, 7]})
         self.assert_loaded(properties, b"a\n10.0\n\n-9007199254740993.00\n7\n", table, "--format", "csv")
         self.assert_rejected(properties, b"a\n1.0\n1.05\n", "row 2 ", "--format", "csv")
-        self.assert_rejected(properties, b"a\n1.0\n.\n", "(value: .)", "--format", "csv")
+        self.assert_rejected(properties, b"a\n1.0\n1..\n", "(value: 1..)", "--format", "csv")
 
     def test_unknown_compression_is_rejected(self):
         self.assert_rejected(PLAIN, lzma.compress(b"i,s\n1,a\n"), "[ingest_format_unknown]")

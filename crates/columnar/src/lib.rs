@@ -26,9 +26,12 @@ pub use import::convert::{cast_exact, find_nans, parse_integer};
 pub use import::error::{InputFileError, abbreviate};
 pub use import::expanded_size::expanded_bytes;
 pub use import::message::PublishedArrowRows;
-pub use import::number_text::NumberText;
-pub use import::options::{IngestFormat, IngestOptions, IngestTimeZone, IngestWarnings};
-pub use import::time::{TimeConverter, has_time_of_day, parse_time};
+pub use import::number_cell::{MarkEvidence, NumberCell, PlainNumber};
+pub use import::number_text::{NumberText, parse_float};
+pub use import::options::{IngestEncoding, IngestFormat, IngestOptions, IngestTimeZone, IngestWarnings};
+pub use import::spelling::{Spelling, SpellingSurvey, is_missing_word};
+pub use import::time::{TimeConverter, is_plausible_epoch};
+pub use import::time_text::{TimeFormat, TimeText};
 pub use import::validate::{BatchValidator, index_column_names};
 pub use ipc_encoder::{
     ArrowRowEncoder, ArrowRowFormat, ArrowStreamEncoder, MAX_ARROW_MESSAGE_BYTES, first_offset_in_message,

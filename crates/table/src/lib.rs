@@ -70,7 +70,8 @@ pub use iceberg_table::{
     delete_table, finish_table_deletion,
 };
 pub use ingest::{
-    BulkLoadFileReader, BulkLoadPrefetcher, IngestError, IngestWriter, InputFile, infer_schema, infer_text_schema,
+    BulkLoadFileReader, BulkLoadPrefetcher, IngestError, IngestWriter, InputFile, column_type_schema, infer_schema,
+    infer_text_schema,
 };
 pub use metadata::holes::OffsetHolesFile;
 pub use metadata::model::{

@@ -1,5 +1,4 @@
-//! Converts the columns of an input file to the stream's column types. A value is kept exactly, changed with a
-//! warning, or refused.
+//! Converts the columns of an input file to the stream's column types. A value is kept exactly or refused.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,20 +6,24 @@ use std::sync::Arc;
 use arrow::array::{
     Array as _, ArrayRef, AsArray as _, BinaryArray, BooleanArray, PrimitiveArray, StringArray, new_null_array,
 };
+use arrow::buffer::BooleanBuffer;
 use arrow::compute::{CastOptions, cast_with_options, nullif};
 use arrow::datatypes::{
     ArrowPrimitiveType, DataType, Decimal128Type, Field, Float32Type, Float64Type, Int64Type, TimestampMicrosecondType,
 };
 use streamcast_proto::{BinaryTextEncoding, ColumnDataType, parse_decimal};
 
-use super::number_text::NumberText;
+use super::number_cell::PlainNumber;
+use super::number_text::{DOUBLE_DIGITS, check_f32, parse_float};
 use super::options::IngestOptions;
+use super::spelling::{Spelling, is_missing_word};
 use super::time::{TimeConverter, epoch_unit, unit_name};
 use crate::conform;
 use crate::layout::{TableLayout, field_id};
 
-const NAN_WARNING: &str = "has NaN, which was loaded as null";
-const ROUNDING_WARNING: &str = "has numbers that were rounded to its floating-point type";
+/// Powers of ten that a double holds exactly, for each scale of a [`PlainNumber`].
+const POWERS_OF_TEN: [f64; 19] =
+    [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16, 1e17, 1e18];
 
 /// Converts arrays to the declared columns of one layout.
 pub(super) struct ColumnConverter {
@@ -52,10 +55,10 @@ impl ColumnConverter {
     }
 
     /// Converts `array` to the top-level column `column`.
-    pub(crate) fn convert(&self, array: &ArrayRef, column: &Field) -> Result<ArrayRef, String> {
+    pub(crate) fn convert(&self, array: &ArrayRef, column: &Field, spelling: Spelling) -> Result<ArrayRef, String> {
         let convert_scalar = |array: &ArrayRef, field: &Field| match self.kinds.get(&field_id(field)) {
             Some(kind) => self
-                .convert_scalar(array.clone(), kind, field, column.name())
+                .convert_scalar(array.clone(), kind, field, column.name(), spelling)
                 .map_err(|reason| format!("column {:?} {reason}", field.name())),
             None => Ok(array.clone()),
         };
@@ -69,40 +72,32 @@ impl ColumnConverter {
         kind: &ColumnDataType,
         field: &Field,
         column: &str,
+        spelling: Spelling,
     ) -> Result<ArrayRef, String> {
-        let warn = |cause| self.options.warnings.add(column, cause);
         if matches!(array.data_type(), DataType::LargeUtf8 | DataType::Utf8View) {
             array = cast_exact(&array, &DataType::Utf8)?;
         }
-        if let Some(cells) = array.as_string_opt::<i32>().filter(|_| self.is_csv) {
+        if let Some(cells) = array.as_string_opt::<i32>() {
             array = match kind {
-                ColumnDataType::String if field.is_nullable() => array,
-                ColumnDataType::String => {
-                    Arc::new(StringArray::new(cells.offsets().clone(), cells.values().clone(), None))
+                ColumnDataType::String if self.is_csv && !field.is_nullable() => empty_for_null(cells),
+                ColumnDataType::Binary { encoding, .. } if self.is_csv => {
+                    decode_binary(cells, *encoding, field.is_nullable())?
                 }
-                ColumnDataType::Binary { encoding, .. } => decode_binary(cells, *encoding, field.is_nullable())?,
-                _ => {
-                    let is_nan = |cell: &str| field.is_nullable() && cell.eq_ignore_ascii_case("nan");
-                    if cells.iter().flatten().any(is_nan) {
-                        warn(NAN_WARNING);
-                    }
-                    set_null(&array, &BooleanArray::from_unary(cells, |cell| cell.is_empty() || is_nan(cell)))?
-                }
+                ColumnDataType::String | ColumnDataType::Binary { .. } => array,
+                _ => set_null(&array, &BooleanArray::from_unary(cells, is_missing_word))?,
             };
         }
+        // NaN is the missing value of pandas and NumPy, and no column can hold it.
         if array.data_type().is_floating() && field.is_nullable() {
-            let is_nan = find_nans(&array)?;
-            if is_nan.true_count() > 0 {
-                warn(NAN_WARNING);
-                array = set_null(&array, &is_nan)?;
-            }
+            array = set_null(&array, &find_nans(&array)?)?;
         }
+        let times = TimeConverter::new(kind, column, spelling, &self.options);
         let is_number = field.data_type().is_numeric();
         match (array.data_type(), kind) {
             _ if array.null_count() == array.len() => Ok(new_null_array(field.data_type(), array.len())),
-            (_, ColumnDataType::EpochTime(_)) => TimeConverter::new(kind, column, &self.options).convert_array(&array),
+            (_, ColumnDataType::EpochTime(_)) => times.convert_array(&array),
             (_, ColumnDataType::Timestamp) => {
-                let micros = TimeConverter::new(kind, column, &self.options).convert_array(&array)?;
+                let micros = times.convert_array(&array)?;
                 let micros = micros.as_primitive::<Int64Type>().reinterpret_cast::<TimestampMicrosecondType>();
                 Ok(Arc::new(micros.with_data_type(field.data_type().clone())))
             }
@@ -126,31 +121,38 @@ impl ColumnConverter {
                 if from == field.data_type() && is_valid(array.as_primitive()) {
                     return Ok(array);
                 }
-                let values = map_texts::<Decimal128Type>(&array, |text| {
-                    parse_decimal(text.as_bytes(), *precision, *scale)
+                let limit = 10_i128.pow((*precision).into());
+                let of_plain = |number: PlainNumber| {
+                    let factor = 10_i64.checked_pow(scale.checked_sub(number.scale)?.into())?;
+                    Some(i128::from(signed_digits(number)?) * i128::from(factor)).filter(|value| value.abs() < limit)
+                };
+                let values = map_numbers::<Decimal128Type>(&array, spelling, of_plain, |literal| {
+                    parse_decimal(literal.as_bytes(), *precision, *scale)
                         .map_err(|error| format!("is not a decimal({precision},{scale}): {error}"))
                 })?;
                 Ok(Arc::new(values.with_data_type(field.data_type().clone())))
             }
+            // Arrow's cast knows more words, but allocates for each value.
+            (DataType::Utf8, ColumnDataType::Bool) => {
+                let cells = array.as_string::<i32>();
+                let is_true = |cell: &str| cell.eq_ignore_ascii_case("true");
+                let is_usual = cells.iter().flatten().all(|cell| is_true(cell) || cell.eq_ignore_ascii_case("false"));
+                Ok(if is_usual { Arc::new(BooleanArray::from_unary(cells, is_true)) } else { array })
+            }
             (DataType::Utf8, ColumnDataType::Int32 | ColumnDataType::Int64) => {
-                let parse = |text: &str| parse_integer(text.trim()).ok_or_else(|| "is not a 64-bit integer".to_owned());
-                Ok(Arc::new(map_texts::<Int64Type>(&array, parse)?))
+                let of_plain = |number: PlainNumber| if number.scale == 0 { signed_digits(number) } else { None };
+                let parse = |literal: &str| parse_integer(literal).ok_or_else(|| "is not a 64-bit integer".to_owned());
+                Ok(Arc::new(map_numbers::<Int64Type>(&array, spelling, of_plain, parse)?))
             }
             (from, ColumnDataType::Float32 | ColumnDataType::Float64) => {
                 if *from == DataType::Utf8 || from.is_decimal() {
-                    let texts = cast_exact(&array, &DataType::Utf8)?;
-                    // Every number of up to 15 digits survives the conversion.
-                    let long = texts.as_string::<i32>().iter().flatten().filter(|text| text.len() > 15);
-                    if long.filter_map(NumberText::parse).any(|number| !number.fits_f64) {
-                        warn(ROUNDING_WARNING);
-                    }
-                    array = cast_exact(&texts, &DataType::Float64)?;
+                    let parse = |literal: &str| parse_float(literal, false);
+                    array = Arc::new(map_numbers::<Float64Type>(&array, spelling, plain_double, parse)?);
                 }
                 if let Some(doubles) = array.as_primitive_opt::<Float64Type>()
                     && *kind == ColumnDataType::Float32
-                    && doubles.iter().flatten().any(is_rounded_as_f32)
                 {
-                    warn(ROUNDING_WARNING);
+                    doubles.iter().flatten().try_for_each(check_f32)?;
                 }
                 Ok(array)
             }
@@ -159,9 +161,44 @@ impl ColumnConverter {
     }
 }
 
-/// Whether `value` is neither a 32-bit float nor the shortest decimal form of one.
-fn is_rounded_as_f32(value: f64) -> bool {
-    f64::from(value as f32) != value && (value as f32).to_string().parse() != Ok(value)
+/// Returns the digits of `number` with its sign, if they fit.
+pub(super) fn signed_digits(number: PlainNumber) -> Option<i64> {
+    let magnitude = i64::try_from(number.magnitude).ok()?;
+    Some(if number.is_negative { -magnitude } else { magnitude })
+}
+
+/// Converts a number that is short enough for a double. Both operands are exact, so the quotient is the nearest double.
+fn plain_double(number: PlainNumber) -> Option<f64> {
+    let magnitude = number.magnitude as f64 / POWERS_OF_TEN[usize::from(number.scale)];
+    let is_short = number.whole_digits + number.scale <= DOUBLE_DIGITS;
+    is_short.then_some(if number.is_negative { -magnitude } else { magnitude })
+}
+
+/// Converts the text form of each value with `of_plain`, or else from its JSON literal with `parse`.
+fn map_numbers<T: ArrowPrimitiveType>(
+    array: &ArrayRef,
+    spelling: Spelling,
+    of_plain: impl Fn(PlainNumber) -> Option<T::Native>,
+    parse: impl Fn(&str) -> Result<T::Native, String>,
+) -> Result<PrimitiveArray<T>, String> {
+    let spelling = if *array.data_type() == DataType::Utf8 { spelling } else { Spelling::default() };
+    let mut literal = String::new();
+    map_texts(array, |text| match spelling.read_plain(text).and_then(&of_plain) {
+        Some(value) => Ok(value),
+        None => spelling.read_number(text, &mut literal).and_then(|()| parse(&literal)),
+    })
+}
+
+/// Makes the empty cells of a CSV column empty strings. Words for a missing value stay null.
+fn empty_for_null(cells: &StringArray) -> ArrayRef {
+    let is_valid = |row| cells.is_valid(row) || cells.value_length(row) == 0;
+    match cells.nulls() {
+        None => Arc::new(cells.clone()),
+        Some(_) => {
+            let nulls = BooleanBuffer::collect_bool(cells.len(), is_valid).into();
+            Arc::new(StringArray::new(cells.offsets().clone(), cells.values().clone(), Some(nulls)))
+        }
+    }
 }
 
 /// Marks the NaNs of a floating-point array.
@@ -195,11 +232,14 @@ pub fn cast_exact(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, String> {
 /// Parses the text form of each value. That of a float is the shortest that identifies it.
 pub(super) fn map_texts<T: ArrowPrimitiveType>(
     array: &ArrayRef,
-    parse: impl Fn(&str) -> Result<T::Native, String>,
+    mut parse: impl FnMut(&str) -> Result<T::Native, String>,
 ) -> Result<PrimitiveArray<T>, String> {
     let texts = cast_exact(array, &DataType::Utf8)?;
-    let values = texts.as_string::<i32>().iter().map(|text| text.map_or(Ok(T::Native::default()), &parse));
-    Ok(PrimitiveArray::new(values.collect::<Result<Vec<_>, _>>()?.into(), texts.nulls().cloned()))
+    let mut values = Vec::with_capacity(texts.len());
+    for text in texts.as_string::<i32>() {
+        values.push(text.map_or(Ok(T::Native::default()), &mut parse)?);
+    }
+    Ok(PrimitiveArray::new(values.into(), texts.nulls().cloned()))
 }
 
 /// Decodes base16 or base64 cells. An empty cell is null if the column is nullable.

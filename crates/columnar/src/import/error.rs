@@ -12,7 +12,8 @@ pub enum InputFileError {
     #[diagnostic(
         code(ingest_format_unknown),
         help(
-            "Unpack archives other than gzip, zip and Zstandard, or pass --format with parquet, arrow, csv or ndjson."
+            "Unpack archives other than gzip, zip and Zstandard, and save spreadsheets as CSV. Otherwise pass --format, or \
+             --encoding for UTF-16 without a byte order mark."
         )
     )]
     UnknownFormat,
@@ -26,17 +27,20 @@ pub enum InputFileError {
         )
     )]
     ColumnMismatch(String),
-    /// Error: the first line of a CSV file names no column of the stream, or looks like data.
+    /// Error: a CSV file starts with data, or none of its first lines names a column of the stream.
     #[error("the first line is not a header with the column names: {line}")]
     #[diagnostic(
         code(ingest_csv_header),
-        help("Pass --no-header if the columns are in schema order. Otherwise check the names and --delimiter.")
+        help(
+            "Pass --no-header if the columns are in schema order, or name the header with --header-line. Otherwise check \
+             the names and --delimiter."
+        )
     )]
     MissingHeader {
         /// Start of the line.
         line: String,
     },
-    /// Error: the first line of a CSV file contains two possible delimiters.
+    /// Error: two delimiters fit the first lines of a CSV file equally well.
     #[error("the delimiter may be {0:?} or {1:?}")]
     #[diagnostic(code(ingest_csv_delimiter), help("Name it with --delimiter."))]
     AmbiguousDelimiter(char, char),
@@ -58,10 +62,18 @@ pub enum InputFileError {
         /// Name of the list, map or struct column that cannot be loaded from CSV.
         column: String,
     },
-    /// Error: the CSV input file ends its lines with a carriage return alone, which is not supported.
-    #[error("lines end in a bare carriage return")]
-    #[diagnostic(code(ingest_csv_line_endings), help("Convert the line endings to LF or CRLF."))]
-    CsvLineEndings,
+    /// Error: the values of a column leave its type open, so no schema is inferred.
+    #[error("column {column:?} {reason}")]
+    #[diagnostic(
+        code(ingest_column_ambiguous),
+        help("Correct the value, or pass the option that the message names. --column-type sets any column's type.")
+    )]
+    AmbiguousColumn {
+        /// Name or path of the column.
+        column: String,
+        /// The cause, the option that settles it, and a value.
+        reason: String,
+    },
     /// Error: a Parquet input file has an INT96 timestamp that does not fit in 64-bit nanoseconds.
     #[error("column {column:?} has an INT96 timestamp before 1677-09-22 or after 2262-04-11")]
     #[diagnostic(

@@ -74,8 +74,10 @@ fn decode_rows(message: &[u8], layout: &TableLayout) -> Result<PublishedArrowRow
     let reader = StreamReader::try_new(message, None).map_err(bad_frame)?;
     let schema = reader.schema();
     let first_seq = sequence_number(&schema)?;
-    let source = SourceBatches { schema, batches: Box::new(std::iter::empty()), is_csv: false };
-    let validator = BatchValidator::new(layout, &source, &IngestOptions::default())
+    let source = SourceBatches { schema, batches: Box::new(std::iter::empty()), is_csv: false, has_semicolons: false };
+    // As in JSON frames, an integer in an epoch column is in the column's unit.
+    let options = IngestOptions { any_epoch: true, ..IngestOptions::default() };
+    let validator = BatchValidator::new(layout, &source, &options)
         .map_err(|error| PublishFrameError::Rejected(error.to_string()))?;
     let (mut ndjson, mut rows, mut expanded, mut worst_case) = (Vec::new(), 0, 0, 0_usize);
     for batch in reader {

@@ -5,7 +5,12 @@ pub(crate) mod convert;
 pub(crate) mod error;
 pub(crate) mod expanded_size;
 pub(crate) mod message;
+pub(crate) mod number_cell;
 pub(crate) mod number_text;
 pub(crate) mod options;
+pub(crate) mod spelling;
+#[cfg(test)]
+mod tests;
 pub(crate) mod time;
+pub(crate) mod time_text;
 pub(crate) mod validate;

@@ -1,12 +1,16 @@
 //! Options that control how input files are parsed and converted, and the warnings that a conversion produces.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arrow::array::timezone::Tz;
 use arrow::error::ArrowError;
+use encoding_rs::Encoding;
 use streamcast_proto::EpochUnit;
+
+use super::time_text::TimeFormat;
 
 /// File format of a bulk load's input, after decompression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,8 +32,24 @@ pub enum IngestFormat {
 pub struct IngestOptions {
     /// Format of the files, or `None` to detect it.
     pub format: Option<IngestFormat>,
-    /// ASCII delimiter of CSV cells, or `None` to detect it from the first line.
+    /// ASCII delimiter of CSV cells, or `None` to detect it from the first lines.
     pub delimiter: Option<u8>,
+    /// ASCII character that escapes a quote within a quoted CSV cell, besides a second quote.
+    pub escape: Option<u8>,
+    /// Encoding of text without a byte order mark. `None` means UTF-8.
+    pub encoding: Option<IngestEncoding>,
+    /// Line of the CSV header, from 1. If it is set, no line below it is taken for a label, a total or a note.
+    pub header_line: Option<u64>,
+    /// Lines of CSV files that are left out, from 1.
+    pub skip_lines: Vec<RangeInclusive<u64>>,
+    /// Decimal mark of numbers in text, `.` or `,`, or `None` to detect it.
+    pub decimal_mark: Option<char>,
+    /// Formats of times in text, which are tried before the usual spellings.
+    pub time_formats: Vec<TimeFormat>,
+    /// Text that is null in every column, including strings.
+    pub null_words: Vec<String>,
+    /// Names and types of columns that inference does not choose. A type is `string`, `boolean` or a schema's `format`.
+    pub column_types: Vec<(String, String)>,
     /// Whether CSV files start with data. Their columns are then in schema order.
     pub no_header: bool,
     /// Whether columns that the stream lacks are skipped instead of refused.
@@ -39,6 +59,8 @@ pub struct IngestOptions {
     /// Unit of plain numbers that are loaded into time columns. `None` means the unit of an `epoch-*` column, and
     /// refuses them in a `date-time` column.
     pub epoch_unit: Option<EpochUnit>,
+    /// Whether numbers are loaded into time columns even if they are implausible for their unit.
+    pub any_epoch: bool,
     /// Limit on the size of a row's frame. A broker replaces it with its `max_row_bytes`.
     pub max_row_bytes: Option<u32>,
     /// Receives the warnings. Clones of the options share it.
@@ -57,20 +79,44 @@ impl FromStr for IngestTimeZone {
     }
 }
 
-/// The assumptions made while reading input files. Holds at most one warning per column and cause.
+/// A text encoding, parsed from a WHATWG label such as `windows-1252` or `shift_jis`.
+#[derive(Debug, Clone, Copy)]
+pub struct IngestEncoding(&'static Encoding);
+
+impl IngestEncoding {
+    /// Returns the encoding to convert from. UTF-8 is not converted, so that its invalid bytes are refused.
+    pub fn source(self) -> Option<&'static Encoding> {
+        (self.0 != encoding_rs::UTF_8).then_some(self.0)
+    }
+}
+
+impl FromStr for IngestEncoding {
+    type Err = &'static str;
+
+    fn from_str(label: &str) -> Result<Self, Self::Err> {
+        let encoding = Encoding::for_label_no_replacement(label.as_bytes());
+        encoding.map(Self).ok_or("expected an encoding such as windows-1252, shift_jis or utf-16le")
+    }
+}
+
+/// The assumptions made while reading input files, each once. None of them changes a value.
 #[derive(Debug, Clone, Default)]
-pub struct IngestWarnings(Arc<Mutex<BTreeSet<(String, &'static str)>>>);
+pub struct IngestWarnings(Arc<Mutex<BTreeSet<String>>>);
 
 impl IngestWarnings {
     /// Records a warning about `column`, once.
-    pub fn add(&self, column: &str, cause: &'static str) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert((column.to_owned(), cause));
+    pub fn add(&self, column: &str, cause: &str) {
+        self.add_line(format!("column {column:?} {cause}"));
     }
 
-    /// Removes and returns the warnings, one line each, ordered by column.
+    /// Records any warning, once.
+    pub fn add_line(&self, warning: String) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(warning);
+    }
+
+    /// Removes and returns the warnings, one line each, in alphabetical order.
     #[must_use]
     pub fn take(&self) -> Vec<String> {
-        let warnings = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
-        warnings.into_iter().map(|(column, cause)| format!("column {column:?} {cause}")).collect()
+        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner)).into_iter().collect()
     }
 }

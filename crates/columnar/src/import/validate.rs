@@ -14,6 +14,7 @@ use super::batches::{BulkLoadRowBatch, IngestChunkError, SourceBatches};
 use super::convert::{ColumnConverter, cast_exact};
 use super::error::{InputFileError, abbreviate};
 use super::options::IngestOptions;
+use super::spelling::{Spelling, SpellingSurvey};
 use crate::layout::{OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout};
 
 /// Returns, for each column of a file that is an unnamed pandas index, the name of the stream column that stores it:
@@ -32,6 +33,7 @@ pub struct BatchValidator {
     /// The file's unnamed index columns that are not loaded. They may only hold integers, which are row numbers.
     skipped_indexes: Vec<usize>,
     converter: ColumnConverter,
+    survey: SpellingSurvey,
     layout: TableLayout,
 }
 
@@ -76,7 +78,27 @@ impl BatchValidator {
             options.warnings.add(field.name(), "is absent from a file, and was loaded as null");
         }
         let converter = ColumnConverter::new(layout, options, source.is_csv);
-        Ok(Self { columns, skipped_indexes, converter, layout: layout.clone() })
+        let survey = SpellingSurvey::new(schema, options, source.has_semicolons);
+        Ok(Self { columns, skipped_indexes, converter, survey, layout: layout.clone() })
+    }
+
+    /// Learns from a batch how its file writes numbers and dates. Returns false while some value that was observed has
+    /// two readings, which later batches may settle.
+    pub fn observe(&mut self, batch: &RecordBatch) -> bool {
+        for (column, (_, position)) in self.columns.iter().enumerate() {
+            let Some(array) = position.map(|position| batch.column(position)) else { continue };
+            let is_text = match array.data_type() {
+                DataType::Dictionary(_, values) => values.is_string(),
+                other => other.is_string(),
+            };
+            if is_text
+                && self.survey.covers(column)
+                && let Ok(cells) = cast_exact(array, &DataType::Utf8)
+            {
+                self.survey.observe_cells(column, cells.as_string());
+            }
+        }
+        self.survey.settle()
     }
 
     /// Casts and validates a record batch from an input file.
@@ -98,14 +120,15 @@ impl BatchValidator {
                 return Err(describe_last_value(name, array, reason));
             }
         }
-        let convert = |(field, position): &(FieldRef, Option<usize>)| match position {
+        let convert = |(column, (field, position)): (usize, &(FieldRef, Option<usize>))| match position {
             Some(position) => {
                 let array = batch.column(*position);
-                self.convert_column(array, field).map_err(|reason| describe_last_value(field.name(), array, &reason))
+                self.convert_column(array, field, self.survey.spelling(column))
+                    .map_err(|reason| describe_last_value(field.name(), array, &reason))
             }
             None => Ok(new_null_array(field.data_type(), batch.num_rows())),
         };
-        let columns = self.columns.iter().map(convert).collect::<Result<_, _>>()?;
+        let columns = self.columns.iter().enumerate().map(convert).collect::<Result<_, _>>()?;
         let converted = BulkLoadRowBatch { columns, rows: batch.num_rows() };
         if self.layout.schema().has_constraints() {
             self.check_constraints(&converted).map_err(|error| error.to_string())?;
@@ -122,8 +145,8 @@ impl BatchValidator {
         })
     }
 
-    fn convert_column(&self, array: &ArrayRef, field: &Field) -> Result<ArrayRef, String> {
-        let array = self.converter.convert(array, field)?;
+    fn convert_column(&self, array: &ArrayRef, field: &Field, spelling: Spelling) -> Result<ArrayRef, String> {
+        let array = self.converter.convert(array, field, spelling)?;
         check_values(&array, field)?;
         if self.layout.schema().is_any_object() { canonicalize_objects(&array) } else { Ok(array) }
     }

@@ -1,20 +1,21 @@
-//! Splits CSV files into batches of text cells.
-//!
-//! The csv crate is not used, because it accepts an unterminated quote, skips blank lines and does not distinguish `""`
-//! from an empty cell. Each of these would lose rows or values.
+//! Reads the rows of a CSV file as batches of text cells, without the titles, totals and notes around them.
 
-use std::ops::Range;
+use std::io::{Chain, Cursor, Read as _};
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, RecordBatch, StringBuilder};
+use arrow::array::{ArrayRef, BinaryArray, BinaryBuilder, RecordBatch, StringArray};
 use arrow::datatypes::{DataType, Field, Schema as ArrowSchema, SchemaRef};
-use streamcast_columnar::{IngestChunkError, IngestOptions, IngestWarnings, InputFileError, SourceBatches, abbreviate};
+use streamcast_columnar::{
+    IngestChunkError, IngestOptions, IngestWarnings, InputFileError, NumberCell, SourceBatches, abbreviate,
+};
 use streamcast_proto::{ColumnDataType, Schema};
 
-use super::infer::is_number_or_time;
+use super::column_names::match_columns;
+use super::csv_header::{CsvHeader, find_header};
+use super::csv_record::{CsvCell, CsvRecord, CsvRecordParser};
 use super::input::TextInput;
-use super::ndjson::{MAX_LINE_BYTES, append_line};
-use super::source::CHUNK_BYTES;
+use super::lines::{TextError, append_line};
+use super::source::{CHUNK_BYTES, text_error};
 
 /// Number of bytes, and below of records, at which a batch ends.
 const BATCH_BYTES: usize = 4 << 20;
@@ -22,13 +23,13 @@ const BATCH_RECORDS: usize = 16 << 10;
 
 const _: () = assert!((BATCH_BYTES as u64) < CHUNK_BYTES, "a CSV batch must fit in one chunk");
 
-/// Maximum number of cells in a record. Each column allocates its own buffers.
-const MAX_CELLS: usize = 1 << 16;
+/// Number of bytes, and below of lines, after which the search for the header ends.
+const HEAD_BYTES: usize = 256 << 10;
+const HEAD_LINES: usize = 100;
 
-/// The delimiters that are detected.
-const DELIMITERS: [u8; 4] = *b",\t;|";
-
-const BARE_CARRIAGE_RETURN: &str = "has a carriage return outside of quotes";
+/// Labels of a row of totals, in any case.
+const TOTAL_LABELS: [&str; 8] =
+    ["total", "totals", "total:", "grand total", "transactions total", "sum", "summe", "gesamt"];
 
 /// The warning for cells such as `'=1+1`. They are stored unchanged, because the apostrophe may be part of the data.
 const ESCAPED_FORMULA: &str = "has text with an apostrophe before =, +, - or @, which is stored with it; if `query` \
@@ -42,222 +43,261 @@ pub(super) fn open(
     options: &IngestOptions,
     schema: Option<&Schema>,
 ) -> Result<SourceBatches, InputFileError> {
-    let mut line = Vec::new();
-    append_line(&mut input, &mut line).map_err(InputFileError::Unreadable)?;
-    if line.trim_ascii().is_empty() && !options.no_header {
-        return Err(InputFileError::unreadable("missing CSV header"));
-    }
-    let delimiter = match options.delimiter {
-        Some(delimiter) => delimiter,
-        None if is_tsv && line.contains(&b'\t') => b'\t',
-        None => detect_delimiter(&line, schema)?,
-    };
-    let mut records = CsvRecordParser { input, delimiter, line, text: Vec::new(), cells: Vec::new() };
-    records.split().map_err(|reason| match reason.as_str() {
-        BARE_CARRIAGE_RETURN => InputFileError::CsvLineEndings,
-        _ => InputFileError::Unreadable(format!("the first line {reason}")),
+    let mut options = options.clone();
+    let (head, lines_before) = read_head(&mut input, &mut options).map_err(|error| match error {
+        TextError::Io(error) => InputFileError::unreadable(error),
+        TextError::Malformed(reason) => InputFileError::Unreadable(reason),
     })?;
-    let first: Vec<String> = (0..records.cells.len()).map(|index| records.lossy_cell(index)).collect();
-    let is_empty = records.line.is_empty();
-    let names = match (options.no_header, schema) {
-        (true, Some(schema)) if is_empty => schema.columns().iter().map(|column| column.name.clone()).collect(),
-        (true, _) => positional_names(&first, schema)?,
-        (false, _) if std::str::from_utf8(&records.text).is_err() => {
-            return Err(InputFileError::unreadable("the header is not UTF-8"));
-        }
-        (false, _) if is_header(&first, schema) => first,
-        (false, _) => {
-            let line = abbreviate(&String::from_utf8_lossy(records.line.trim_ascii()));
-            return Err(InputFileError::MissingHeader { line });
-        }
-    };
-    let accepts_blank = |name: &str| {
-        let column = schema.and_then(|schema| schema.columns().get(schema.find(name)?));
+    let header = find_header(&head, lines_before, is_tsv, &options, schema)?;
+    if header.title_lines > 0 {
+        let line = header.last_line;
+        options.warnings.add_line(format!("the text above the header in line {line} was skipped (see --header-line)"));
+    }
+    let mut records = CsvRecordParser::new(Cursor::new(head).chain(input), header.delimiter, options.escape);
+    records.lines_read = lines_before;
+    records.skipped_lines = options.skip_lines;
+    records.skipped_lines.push(0..=header.last_line);
+    let accepts_blank = |schema: &Schema| {
+        let column = match_columns(&header.names, schema)[0].map(|index| &schema.columns()[index]);
         column.is_none_or(|column| column.nullable || column.kind == ColumnDataType::String)
     };
-    let blank_line_is_row = matches!(&names[..], [only] if accepts_blank(only));
-    let fields: Vec<_> = names.iter().map(|name| Field::new(name, DataType::Utf8, true)).collect();
+    let blank_line_is_row = header.names.len() == 1 && schema.is_none_or(accepts_blank);
+    let has_semicolons = header.delimiter == b';' && header.names.len() > 1;
+    let fields: Vec<_> = header.names.iter().map(|name| Field::new(name, DataType::Utf8, true)).collect();
     let schema = Arc::new(ArrowSchema::new(fields));
     let mut reader = CsvReader {
         records,
+        finds_footer: options.header_line.is_none() && header.names.len() > 1,
+        header,
         schema: Arc::clone(&schema),
         blank_line_is_row,
-        warnings: options.warnings.clone(),
-        has_record: options.no_header && !is_empty,
+        warnings: options.warnings,
+        last_batch: None,
     };
     let batches = Box::new(std::iter::from_fn(move || reader.next_batch().transpose()));
-    Ok(SourceBatches { schema, batches, is_csv: true })
+    Ok(SourceBatches { schema, batches, is_csv: true, has_semicolons })
 }
 
-/// Picks the delimiter that yields the most column names of `schema`, or else the only one outside of quotes.
-fn detect_delimiter(line: &[u8], schema: Option<&Schema>) -> Result<u8, InputFileError> {
-    let line = String::from_utf8_lossy(line);
-    let known_names = |delimiter: u8| {
-        let names = line.trim_end_matches(['\r', '\n']).split(char::from(delimiter));
-        names.filter(|name| schema.is_some_and(|schema| schema.find(name.trim_matches('"')).is_some())).count()
-    };
-    let most = DELIMITERS.into_iter().map(known_names).max().unwrap_or(0);
-    let is_unquoted = |delimiter: u8| line.split('"').step_by(2).any(|part| part.as_bytes().contains(&delimiter));
-    let best = DELIMITERS.into_iter().filter(|delimiter| known_names(*delimiter) == most);
-    match best.clone().filter(|delimiter| is_unquoted(*delimiter)).collect::<Vec<_>>()[..] {
-        [] => Ok(best.into_iter().next().unwrap_or(b',')),
-        [only] => Ok(only),
-        [first, second, ..] => Err(InputFileError::AmbiguousDelimiter(first.into(), second.into())),
+/// Returns the lines in which the header is sought, and the number of lines before them. Applies Excel's first line
+/// `sep=;` to `options`.
+fn read_head(input: &mut TextInput, options: &mut IngestOptions) -> Result<(Vec<u8>, u64), TextError> {
+    let mut head = Vec::new();
+    let mut lines_before = 0;
+    while append_line(input, &mut head)? {
+        if let (0, Some([delimiter, b'\r' | b'\n', ..])) = (lines_before, head.strip_prefix(b"sep="))
+            && !b"\"\r\n".contains(delimiter)
+        {
+            options.delimiter.get_or_insert(*delimiter);
+        } else if options.header_line.is_none_or(|line| lines_before + 1 >= line) {
+            break;
+        }
+        head.clear();
+        lines_before += 1;
     }
+    for _ in 1..HEAD_LINES {
+        if head.len() > HEAD_BYTES || !append_line(input, &mut head)? {
+            break;
+        }
+    }
+    Ok((head, lines_before))
 }
 
-/// Whether the cells of the first line are column names rather than data.
-fn is_header(cells: &[String], schema: Option<&Schema>) -> bool {
-    match schema {
-        Some(schema) => schema.is_any_object() || cells.iter().any(|cell| schema.find(cell).is_some()),
-        // pandas numbers unnamed columns, after an empty cell for its index.
-        None => cells.first().is_some_and(String::is_empty) || !cells.iter().any(|cell| is_number_or_time(cell)),
-    }
-}
-
-/// Names the columns of a file without a header: as in `schema`, and `column_N` beyond it.
-fn positional_names(first: &[String], schema: Option<&Schema>) -> Result<Vec<String>, InputFileError> {
-    if schema.is_some_and(|schema| first.iter().all(|cell| schema.find(cell).is_some())) {
-        return Err(InputFileError::ColumnMismatch("the first line is a header, but --no-header is set".to_owned()));
-    }
-    let declared = |index: usize| schema?.columns().get(index).map(|column| column.name.clone());
-    Ok((0..first.len()).map(|index| declared(index).unwrap_or_else(|| format!("column_{}", index + 1))).collect())
+/// The role of a record below the header.
+enum RecordKind {
+    Row,
+    /// An empty record, a comment or a repeated header.
+    Ignored,
+    /// A row of totals, unless other rows follow it.
+    Total,
+    /// A sentence, which may only follow the last row.
+    Note,
 }
 
 struct CsvReader {
-    records: CsvRecordParser,
+    records: CsvRecordParser<Chain<Cursor<Vec<u8>>, TextInput>>,
+    header: CsvHeader,
     schema: SchemaRef,
     /// True if the only column is nullable or a string, since most writers emit its empty cell as a blank line.
     blank_line_is_row: bool,
-    /// Whether `records` holds a record that is not in a batch yet.
-    has_record: bool,
+    /// Whether totals and notes are told apart from rows.
+    finds_footer: bool,
     warnings: IngestWarnings,
+    /// The number of rows and of each column's bytes in the previous batch, as an estimate for the next.
+    last_batch: Option<(usize, Vec<usize>)>,
 }
 
 impl CsvReader {
     fn next_batch(&mut self) -> Result<Option<RecordBatch>, IngestChunkError> {
-        let fields = self.schema.fields();
-        let mut columns: Vec<_> = fields.iter().map(|_| StringBuilder::with_capacity(0, 0)).collect();
-        let (mut rows, mut bytes) = (0, 0);
-        while bytes < BATCH_BYTES && rows < BATCH_RECORDS {
-            let records = &mut self.records;
-            let invalid = |reason| IngestChunkError::InvalidRow(rows as u64, reason);
-            let invalid_cell = |records: &CsvRecordParser, index: usize, reason: &str| {
-                let name = fields.get(index).map_or("", |field| field.name());
-                invalid(format!("column {name:?} {reason} (value: {})", abbreviate(&records.lossy_cell(index))))
-            };
-            if !std::mem::take(&mut self.has_record) {
-                records.line.clear();
-                if !append_line(&mut records.input, &mut records.line).map_err(invalid)? {
+        let (capacity, sizes) = self.last_batch.take().unwrap_or_else(|| (0, vec![0; self.header.names.len()]));
+        let columns = sizes.iter().map(|bytes| BinaryBuilder::with_capacity(capacity, bytes + bytes / 8)).collect();
+        let mut batch = CellColumns { columns, rows: 0, bytes: 0 };
+        let mut record = CsvRecord::default();
+        // The records that end the table, unless a row follows them.
+        let mut total = None;
+        let mut note = None;
+        while batch.bytes < BATCH_BYTES && batch.rows < BATCH_RECORDS || total.is_some() {
+            match self.records.read(&mut record) {
+                Ok(true) => {}
+                Ok(false) => {
+                    self.skip_footer(total, note, batch.rows)?;
                     break;
                 }
-                if !self.blank_line_is_row && records.line.iter().all(|byte| b" \r\n".contains(byte)) {
-                    continue;
-                }
-                records.split().map_err(|reason| invalid_cell(records, records.cells.len(), &reason))?;
+                Err(error) => return Err(self.invalid_record(error, &record, batch.rows)),
             }
-            if records.cells.len() != fields.len() {
-                let line = abbreviate(&String::from_utf8_lossy(records.line.trim_ascii()));
-                let (found, expected) = (records.cells.len(), fields.len());
-                return Err(invalid(format!("the line has {found} cells instead of {expected} (value: {line})")));
-            }
-            let Ok(text) = simdutf8::basic::from_utf8(&records.text) else {
-                let is_invalid =
-                    |(cell, _): &(Range<usize>, bool)| str::from_utf8(&records.text[cell.clone()]).is_err();
-                return Err(invalid_cell(
-                    records,
-                    records.cells.iter().position(is_invalid).unwrap_or(0),
-                    "is not UTF-8",
-                ));
-            };
-            for ((column, field), (cell, is_quoted)) in columns.iter_mut().zip(fields).zip(&records.cells) {
-                if let [b'\'', rest @ ..] = &records.text[cell.clone()]
-                    && matches!(rest.trim_ascii_start(), [b'=' | b'+' | b'-' | b'@', ..])
-                {
-                    self.warnings.add(field.name(), ESCAPED_FORMULA);
-                }
-                column.append_option(text.get(cell.clone()).filter(|cell| *is_quoted || !cell.is_empty()));
-            }
-            rows += 1;
-            bytes += text.len();
-        }
-        let columns = columns.iter_mut().map(|column| Arc::new(column.finish()) as ArrayRef).collect();
-        let batch = RecordBatch::try_new(Arc::clone(&self.schema), columns).map_err(IngestChunkError::unreadable)?;
-        Ok((rows > 0).then_some(batch))
-    }
-}
-
-/// Splits records into cells (RFC 4180). Only a quote at the start of a cell opens quoting, so `5" nail` is plain text.
-struct CsvRecordParser {
-    input: TextInput,
-    delimiter: u8,
-    /// The raw lines of the current record.
-    line: Vec<u8>,
-    /// The unquoted cells of the current record, each followed by the delimiter.
-    text: Vec<u8>,
-    /// Position of each cell in `text`, and whether it was quoted.
-    cells: Vec<(Range<usize>, bool)>,
-}
-
-impl CsvRecordParser {
-    /// Splits the record that starts in `line`, reading further lines while a quote is open. After an error, `cells`
-    /// ends before the invalid cell.
-    fn split(&mut self) -> Result<(), String> {
-        self.text.clear();
-        self.cells.clear();
-        let mut at = 0;
-        while self.cells.len() < MAX_CELLS {
-            let (start, is_quoted) = (self.text.len(), self.line.get(at) == Some(&b'"'));
-            if is_quoted {
-                at = self.unquote(at + 1)?;
-            } else {
-                let rest = &self.line[at..];
-                let length = memchr::memchr3(self.delimiter, b'\r', b'\n', rest).unwrap_or(rest.len());
-                self.text.extend_from_slice(&rest[..length]);
-                at += length;
-            }
-            let is_last = match self.line[at..] {
-                [] | [b'\n'] | [b'\r'] | [b'\r', b'\n'] => true,
-                [next, ..] if next == self.delimiter => false,
-                [b'\r', ..] => return Err(BARE_CARRIAGE_RETURN.to_owned()),
-                _ => return Err("has text after a closing quote".to_owned()),
-            };
-            self.cells.push((start..self.text.len(), is_quoted));
-            self.text.push(self.delimiter);
-            if is_last {
-                return Ok(());
-            }
-            at += 1;
-        }
-        Err(format!("has over {MAX_CELLS} cells"))
-    }
-
-    /// Copies a quoted cell whose content starts at `at`. Returns the position after its closing quote.
-    fn unquote(&mut self, mut at: usize) -> Result<usize, String> {
-        loop {
-            let rest = &self.line[at..];
-            let length = memchr::memchr(b'"', rest).unwrap_or(rest.len());
-            self.text.extend_from_slice(&rest[..length]);
-            at += length;
-            match self.line[at..] {
-                [b'"', b'"', ..] => {
-                    self.text.push(b'"');
-                    at += 2;
-                }
-                [_, ..] => return Ok(at + 1),
-                [] => {
-                    if at > MAX_LINE_BYTES || !append_line(&mut self.input, &mut self.line)? {
-                        return Err("has an unterminated quote".to_owned());
+            match self.classify(&record) {
+                RecordKind::Ignored => {}
+                RecordKind::Note => note = note.or_else(|| Some(std::mem::take(&mut record))),
+                kind => {
+                    for earlier in [total.take(), note.take()].iter().flatten() {
+                        self.push(earlier, &mut batch)?;
+                    }
+                    match kind {
+                        RecordKind::Total if batch.bytes < BATCH_BYTES && batch.rows < BATCH_RECORDS => {
+                            total = Some(std::mem::take(&mut record));
+                        }
+                        _ => self.push(&record, &mut batch)?,
                     }
                 }
             }
         }
+        let sizes = batch.columns.iter().map(|column| column.values_slice().len()).collect();
+        self.last_batch = Some((batch.rows, sizes));
+        let columns = batch.columns.iter_mut().zip(&self.header.names);
+        let columns = columns.map(|(column, name)| self.to_text(column.finish(), name)).collect::<Result<_, _>>()?;
+        if batch.rows == 0 {
+            return Ok(None);
+        }
+        RecordBatch::try_new(Arc::clone(&self.schema), columns).map(Some).map_err(IngestChunkError::unreadable)
     }
 
-    /// Returns the text of a cell, or of the unfinished one after the last.
-    fn lossy_cell(&self, index: usize) -> String {
-        let unfinished = self.cells.last().map_or(0, |(cell, _)| cell.end + 1)..self.text.len();
-        let cell = self.cells.get(index).map_or(unfinished, |(cell, _)| cell.clone());
-        String::from_utf8_lossy(&self.text[cell]).into_owned()
+    #[inline]
+    fn classify(&self, record: &CsvRecord) -> RecordKind {
+        let is_single = self.header.names.len() == 1;
+        let mut filled = record.cells().map(|cell| cell.text).filter(|text| !text.is_empty());
+        let Some(first) = filled.next() else {
+            let is_row = is_single && (self.blank_line_is_row || record.cells().any(|cell| cell.is_quoted));
+            return if is_row { RecordKind::Row } else { RecordKind::Ignored };
+        };
+        if is_single || first[0].is_ascii_digit() {
+            return RecordKind::Row;
+        }
+        let mut cells = record.cells().zip(&self.header.cells);
+        if cells.len() == self.header.cells.len().max(2) && cells.all(|(cell, name)| cell.text == name.as_bytes()) {
+            return RecordKind::Ignored;
+        }
+        if !self.finds_footer {
+            return RecordKind::Row;
+        }
+        if record.cells().len() == 1 {
+            return match first {
+                [b'#', b' ', ..] | b"#" | b"```" | b"\x1a" => RecordKind::Ignored,
+                // Fewer words could be a row that was cut off.
+                _ if first.split(u8::is_ascii_whitespace).count() > 3 => RecordKind::Note,
+                _ => RecordKind::Row,
+            };
+        }
+        let is_number = |text: &[u8]| str::from_utf8(text).is_ok_and(|text| NumberCell::parse(text).is_some());
+        let is_label = TOTAL_LABELS.iter().any(|label| first.eq_ignore_ascii_case(label.as_bytes()));
+        if is_label && filled.clone().next().is_some() && filled.all(is_number) {
+            RecordKind::Total
+        } else {
+            RecordKind::Row
+        }
     }
+
+    #[inline]
+    fn push(&self, record: &CsvRecord, batch: &mut CellColumns) -> Result<(), IngestChunkError> {
+        let found = record.cells().len();
+        let expected = batch.columns.len();
+        if found != expected && (found < expected || record.cells().skip(expected).any(|cell| !cell.text.is_empty())) {
+            let advice = format!("if it is no row, pass --skip-lines {}", record.line);
+            let reason = format!("the line has {found} cells instead of {expected}; {advice}");
+            return Err(self.invalid_line(record, batch.rows, &reason));
+        }
+        for (column, cell) in batch.columns.iter_mut().zip(record.cells()) {
+            match cell {
+                // MySQL and PostgreSQL write \N. Where all text is quoted, R writes NA and others NULL.
+                CsvCell { text: b"" | b"\\N", is_quoted: false } => column.append_null(),
+                CsvCell { text: b"NA" | b"NULL", is_quoted: false } if self.header.is_quoted => column.append_null(),
+                _ => column.append_value(cell.text),
+            }
+            batch.bytes += cell.text.len() + 1;
+        }
+        batch.rows += 1;
+        Ok(())
+    }
+
+    /// Reports the records after the last row. Fails if `total` could be a row.
+    fn skip_footer(
+        &self,
+        total: Option<CsvRecord>,
+        note: Option<CsvRecord>,
+        row: usize,
+    ) -> Result<(), IngestChunkError> {
+        if let Some(total) = &total
+            && total.cells().take(self.header.names.len()).all(|cell| !cell.text.is_empty())
+        {
+            let reason = format!(
+                "the last line may be a total; pass --skip-lines {} to leave it out, or --header-line {} to load it",
+                total.line,
+                self.header.last_line.max(1)
+            );
+            return Err(self.invalid_line(total, row, &reason));
+        }
+        for record in [total, note].iter().flatten() {
+            self.warnings.add_line(format!(
+                "line {} is no row, and was skipped: {}",
+                record.line,
+                self.text_of(record)
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks that the cells of a column are UTF-8.
+    fn to_text(&self, cells: BinaryArray, name: &str) -> Result<ArrayRef, IngestChunkError> {
+        let is_escaped_formula = |cell: &[u8]| matches!(cell, [b'\'', rest @ ..] if matches!(rest.trim_ascii_start(), [b'=' | b'+' | b'-' | b'@', ..]));
+        if cells.value_data().contains(&b'\'') && cells.iter().flatten().any(is_escaped_formula) {
+            self.warnings.add(name, ESCAPED_FORMULA);
+        }
+        if let Ok(texts) = StringArray::try_from_binary(cells.clone()) {
+            return Ok(Arc::new(texts));
+        }
+        let row = cells.iter().position(|cell| cell.is_some_and(|cell| str::from_utf8(cell).is_err())).unwrap_or(0);
+        let value = abbreviate(&String::from_utf8_lossy(cells.value(row)));
+        let advice = "name the encoding with --encoding, such as windows-1252";
+        Err(IngestChunkError::InvalidRow(
+            row as u64,
+            format!("column {name:?} is not UTF-8; {advice} (value: {value})"),
+        ))
+    }
+
+    fn invalid_record(&self, error: TextError, record: &CsvRecord, row: usize) -> IngestChunkError {
+        let cells = record.lossy_cells();
+        match (error, cells.last()) {
+            (TextError::Malformed(reason), Some(cell)) => {
+                let name = self.header.names.get(cells.len() - 1).map_or("", String::as_str);
+                IngestChunkError::InvalidRow(
+                    row as u64,
+                    format!("column {name:?} {reason} (value: {})", abbreviate(cell)),
+                )
+            }
+            (error, _) => text_error(error, row as u64),
+        }
+    }
+
+    fn invalid_line(&self, record: &CsvRecord, row: usize, reason: &str) -> IngestChunkError {
+        IngestChunkError::InvalidRow(row as u64, format!("{reason} (value: {})", self.text_of(record)))
+    }
+
+    fn text_of(&self, record: &CsvRecord) -> String {
+        abbreviate(&record.lossy_cells().join(&char::from(self.header.delimiter).to_string()))
+    }
+}
+
+/// The cells of an unfinished batch.
+struct CellColumns {
+    columns: Vec<BinaryBuilder>,
+    rows: usize,
+    bytes: usize,
 }

@@ -12,17 +12,17 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 use streamcast_columnar::{
-    IngestChunkError, IngestFormat, IngestOptions, IngestWarnings, InputFileError, MAX_TABLE_NESTING, NumberText,
-    OFFSET_COLUMN, SourceBatches, TIMESTAMP_COLUMN, abbreviate, cast_exact, find_nans, has_time_of_day,
-    index_column_names, parse_time,
+    IngestChunkError, IngestFormat, IngestOptions, InputFileError, MAX_TABLE_NESTING, NumberText, OFFSET_COLUMN,
+    SourceBatches, Spelling, TIMESTAMP_COLUMN, abbreviate, cast_exact, find_nans, index_column_names,
 };
-use streamcast_proto::{MAX_DECIMAL_PRECISION, json};
+use streamcast_proto::{EpochUnit, MAX_DECIMAL_PRECISION, Schema, json};
 
 use super::error::IngestError;
 use super::input::{InputFile, InputMember, TextInput};
 use super::json_convert::JsonMembers;
 use super::ndjson::next_object;
-use super::source::{SourceRows, read_guarded};
+use super::source::{SourceRows, read_guarded, text_error};
+use super::text_profile::{TextProfile, TextType, merge_digits};
 
 /// Maximum number of distinct keys in the objects at one path. More suggest that the keys are data.
 const MAX_FIELDS: usize = 10_000;
@@ -45,7 +45,7 @@ const MAX_FIELDS: usize = 10_000;
 /// # Errors
 /// If the file cannot be read, has no columns, or has a column whose values have no common type.
 pub fn infer_schema(input: &InputFile, options: &IngestOptions) -> Result<Value, IngestError> {
-    infer_from_members(input.name(), input.members(Arc::default())?, options)
+    infer_from_members(input.name(), input.members(0, options, Arc::default())?, options)
 }
 
 /// Like [`infer_schema`], for the CSV or NDJSON text of a file called `name`. Nothing is decompressed, so the size of
@@ -55,7 +55,7 @@ pub fn infer_schema(input: &InputFile, options: &IngestOptions) -> Result<Value,
 /// As for [`infer_schema`], or if `text` has another format.
 pub fn infer_text_schema(name: &Path, text: Bytes, options: &IngestOptions) -> Result<Value, IngestError> {
     let member = InputMember::from_stream(name, Cursor::new(text))?;
-    let format = member.detect_format();
+    let format = member.detect_format(options);
     if !matches!(format, Some(IngestFormat::Csv | IngestFormat::Ndjson)) {
         let cause = InputFileError::unreadable("it is neither CSV nor NDJSON");
         return Err(IngestError::InvalidFile { path: name.to_owned(), cause });
@@ -75,28 +75,46 @@ fn infer_from_members(
         let rows = SourceRows::open(member, options, None)?;
         // The row numbers of errors count from the start of the member.
         read_guarded(&name, 0, || match rows {
-            SourceRows::Lines(lines) => columns.add_lines(lines),
-            SourceRows::Batches(batches) => columns.add_batches(batches, &mut indexes),
+            SourceRows::Lines(lines) => columns.add_lines(lines, options),
+            SourceRows::Batches(batches) => columns.add_batches(batches, &mut indexes, options),
         })?;
+    }
+    let invalid = |cause| IngestError::InvalidFile { path: input_name.to_owned(), cause };
+    columns.settle_spellings();
+    for (name, type_name) in &options.column_types {
+        let column = columns.list.iter_mut().find(|(other, _)| other == name);
+        let (Some((_, column)), Some(spec)) = (column, column_type_schema(type_name)) else {
+            let reason = format!("is not in the file, or {type_name:?} is no type; see --column-type");
+            return Err(invalid(InputFileError::AmbiguousColumn { column: name.clone(), reason }));
+        };
+        *column =
+            InferredType { kind: InferredKind::Declared(spec), required: column.required, ..InferredType::default() };
     }
     columns.list.retain(|(name, column)| {
         let is_reserved = [OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&name.as_str());
         if is_reserved {
             options.warnings.add(name, "is reserved and was left out; load the file with --ignore-extra-columns");
         }
-        let has_row_numbers = indexes.contains(name) && column.kind.is_integer();
+        let has_row_numbers = indexes.contains(name) && column.is_integer();
         !is_reserved && !has_row_numbers
     });
     if columns.list.is_empty() {
-        let cause = InputFileError::unreadable("the file has no columns");
-        return Err(IngestError::InvalidFile { path: input_name.to_owned(), cause });
+        return Err(invalid(InputFileError::unreadable("the file has no columns")));
     }
-    Ok(columns.to_schema("", &options.warnings))
+    columns.to_schema("", options).map_err(invalid)
 }
 
-/// Whether a CSV cell is a number, a date or a timestamp.
-pub(super) fn is_number_or_time(cell: &str) -> bool {
-    NumberText::parse(cell).is_some() || parse_time(cell, None).is_some()
+/// Returns the JSON Schema of a type in [`IngestOptions::column_types`], or `None` if there is no such type.
+pub fn column_type_schema(name: &str) -> Option<Value> {
+    let spec = match name {
+        "string" | "boolean" | "integer" | "number" => json!({"type": name}),
+        "int32" | "int64" => json!({"type": "integer", "format": name}),
+        "float" | "double" => json!({"type": "number", "format": name}),
+        _ if EpochUnit::from_format_name(name).is_some() => json!({"type": "integer", "format": name}),
+        _ => json!({"type": "string", "format": name}),
+    };
+    let row = json!({"type": "object", "properties": {"column": spec}, "required": ["column"]});
+    Schema::compile_new(&row, true).is_ok().then_some(spec)
 }
 
 /// Returns a decimal type of the highest precision, which leaves room for larger values in later rows.
@@ -104,22 +122,37 @@ fn widest_decimal(number: NumberText) -> Option<Value> {
     number.decimal_scale().map(|scale| decimal(MAX_DECIMAL_PRECISION, scale))
 }
 
+fn number_schema(number: NumberText) -> Value {
+    match widest_decimal(number) {
+        _ if number.fits_i64 => json!({"type": "integer"}),
+        Some(decimal) if !number.fits_f64 => decimal,
+        _ => json!({"type": "number"}),
+    }
+}
+
+fn time_schema(needs_nanos: bool) -> Value {
+    if needs_nanos {
+        json!({"type": "integer", "format": "epoch-ns"})
+    } else {
+        json!({"type": "string", "format": "date-time"})
+    }
+}
+
 fn decimal(precision: u8, scale: i64) -> Value {
     json!({"type": "string", "format": format!("decimal({precision},{scale})")})
 }
 
-/// The narrowest type that holds the values seen so far.
+/// The narrowest type that holds the values seen so far, other than strings.
 #[derive(Debug, Default)]
 enum InferredKind {
     #[default]
     Null,
     Bool,
     Number(NumberText),
-    /// Numbers in strings.
-    QuotedNumber(NumberText),
     Time {
         needs_nanos: bool,
     },
+    /// Values that have no column type, and load as text.
     Text,
     /// The JSON Schema of a type that the file declares.
     Declared(Value),
@@ -129,44 +162,16 @@ enum InferredKind {
 }
 
 impl InferredKind {
-    fn of_string(text: &str) -> Self {
-        if let Some(number) = NumberText::parse(text) {
-            return Self::QuotedNumber(number);
-        }
-        let time = parse_time(text, None).filter(|_| has_time_of_day(text));
-        time.map_or(Self::Text, |(nanos, _)| Self::Time { needs_nanos: nanos % 1000 != 0 })
-    }
-
-    fn of_cell(cell: &str) -> Self {
-        let is_one_of = |words: [&str; 2]| words.iter().any(|word| cell.eq_ignore_ascii_case(word));
-        match Self::of_string(cell) {
-            Self::QuotedNumber(number) => Self::Number(number),
-            _ if is_one_of(["", "nan"]) => Self::Null,
-            _ if is_one_of(["true", "false"]) => Self::Bool,
-            other => other,
-        }
-    }
-
-    fn is_integer(&self) -> bool {
-        match self {
-            Self::Number(number) => number.fits_i64,
-            Self::Declared(spec) => spec["type"] == "integer",
-            other => matches!(other, Self::Null),
-        }
-    }
-
     /// Widens a scalar type to hold `other` too.
     fn merge(&mut self, other: Self) -> Result<(), String> {
-        let is_string = |kind: &Self| matches!(kind, Self::Text | Self::QuotedNumber(_) | Self::Time { .. });
         match (&mut *self, other) {
-            (_, Self::Null) | (Self::Bool, Self::Bool) => {}
+            (_, Self::Null) | (Self::Bool, Self::Bool) | (Self::Text, Self::Text) => {}
             (Self::Null, other) => *self = other,
-            (Self::Number(seen), Self::Number(new)) | (Self::QuotedNumber(seen), Self::QuotedNumber(new)) => {
+            (Self::Number(seen), Self::Number(new)) => {
                 *seen = seen.merge(new);
             }
             (Self::Time { needs_nanos }, Self::Time { needs_nanos: new }) => *needs_nanos |= new,
             (Self::Declared(seen), Self::Declared(new)) if *seen == new => {}
-            (seen, other) if is_string(seen) && is_string(&other) => *self = Self::Text,
             _ => return Err(MIXED_TYPES.to_owned()),
         }
         Ok(())
@@ -179,11 +184,41 @@ const MIXED_TYPES: &str = "has values of different types";
 struct InferredType {
     kind: InferredKind,
     required: bool,
-    /// Whether the values are CSV cells, all of which a string column accepts.
+    /// The strings and CSV cells, if there are any.
+    texts: Option<Box<TextProfile>>,
+    /// Whether `texts` are CSV cells, whose quotes say nothing about their type.
     is_csv: bool,
 }
 
 impl InferredType {
+    fn texts(&mut self, options: &IngestOptions, has_semicolons: bool) -> &mut TextProfile {
+        self.texts.get_or_insert_with(|| Box::new(TextProfile::new(Spelling::new(options, has_semicolons))))
+    }
+
+    fn is_integer(&self) -> bool {
+        let is_integer = |texts: &TextProfile| {
+            texts.has_only_numbers() && texts.digits().is_ok_and(|digits| digits.is_none_or(|digits| digits.fits_i64))
+        };
+        match &self.kind {
+            InferredKind::Number(number) => number.fits_i64,
+            InferredKind::Declared(spec) => {
+                spec["type"] == "integer" && spec["format"].as_str().is_some_and(|it| it.starts_with("int"))
+            }
+            InferredKind::Null => self.texts.as_deref().is_none_or(is_integer),
+            _ => false,
+        }
+    }
+
+    /// Fails if the strings do not load into the type of the other values.
+    fn check_texts(&self) -> Result<(), String> {
+        let fits = self.texts.as_ref().is_none_or(|texts| match self.kind {
+            InferredKind::Null | InferredKind::Text => true,
+            InferredKind::Number(_) => texts.has_only_numbers(),
+            _ => texts.is_missing(),
+        });
+        if fits { Ok(()) } else { Err(MIXED_TYPES.to_owned()) }
+    }
+
     /// Makes a type that has only seen nulls the nested type `empty`, and returns it.
     fn nested(&mut self, empty: fn() -> InferredKind) -> &mut InferredKind {
         if matches!(self.kind, InferredKind::Null) {
@@ -207,7 +242,7 @@ impl InferredType {
     }
 
     /// Adds the JSON value `text`. After an error, `path` ends with the keys that lead to the invalid value.
-    fn add_json(&mut self, text: &str, path: &mut Vec<String>) -> Result<(), String> {
+    fn add_json(&mut self, text: &str, path: &mut Vec<String>, options: &IngestOptions) -> Result<(), String> {
         let with_value = |reason: String| format!("{reason} (value: {})", abbreviate(text));
         let invalid = |error: serde_json::Error| with_value(format!("is invalid: {error}"));
         let kind = match text.as_bytes().first() {
@@ -216,36 +251,32 @@ impl InferredType {
             }
             Some(b'{') => {
                 let members = json::deserialize(text).map_err(invalid)?;
-                return self.fields().map_err(with_value)?.add_members(members, path);
+                return self.fields().map_err(with_value)?.add_members(members, path, options);
             }
             Some(b'[') => {
                 let list: Vec<&RawValue> = json::deserialize(text).map_err(invalid)?;
                 let items = self.items().map_err(with_value)?;
                 path.push("[]".to_owned());
-                list.iter().try_for_each(|item| items.add_json(item.get(), path))?;
+                list.iter().try_for_each(|item| items.add_json(item.get(), path, options))?;
                 path.pop();
                 return Ok(());
             }
-            Some(b'"') if matches!(self.kind, InferredKind::Text) => return Ok(()),
-            Some(b'"') => InferredKind::of_string(&json::deserialize::<String>(text).map_err(invalid)?),
+            Some(b'"') => {
+                let string = json::deserialize::<String>(text).map_err(invalid)?;
+                let texts = self.texts(options, false);
+                if !texts.is_text() && !options.null_words.contains(&string) {
+                    texts.add(&string, false, options);
+                }
+                InferredKind::Null
+            }
             Some(b't' | b'f') => InferredKind::Bool,
             Some(b'n') => InferredKind::Null,
             _ => InferredKind::Number(NumberText::parse(text).ok_or_else(|| with_value("is out of range".to_owned()))?),
         };
-        self.kind.merge(kind).map_err(with_value)
+        self.kind.merge(kind).and_then(|()| self.check_texts()).map_err(with_value)
     }
 
-    fn add_cells(&mut self, cells: &ArrayRef) {
-        self.is_csv = true;
-        for cell in cells.as_string::<i32>().iter().flatten() {
-            if matches!(self.kind, InferredKind::Text) || self.kind.merge(InferredKind::of_cell(cell)).is_err() {
-                self.kind = InferredKind::Text;
-                break;
-            }
-        }
-    }
-
-    fn add_array(&mut self, array: &ArrayRef) -> Result<(), String> {
+    fn add_array(&mut self, array: &ArrayRef, options: &IngestOptions) -> Result<(), String> {
         let declared = |name: &str, format: &str| InferredKind::Declared(json!({"type": name, "format": format}));
         if array.null_count() > 0 || (array.data_type().is_floating() && find_nans(array)?.true_count() > 0) {
             self.required = false;
@@ -275,10 +306,10 @@ impl InferredType {
                 let mut nanos = array.as_primitive_opt::<TimestampNanosecondType>().into_iter().flatten().flatten();
                 InferredKind::Time { needs_nanos: *unit == TimeUnit::Nanosecond && nanos.any(|it| it % 1000 != 0) }
             }
-            DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View if !matches!(self.kind, InferredKind::Text) => {
+            DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View => {
                 let texts = cast_exact(array, &DataType::Utf8)?;
-                let mut texts = texts.as_string::<i32>().iter().flatten();
-                return texts.try_for_each(|text| self.kind.merge(InferredKind::of_string(text)));
+                self.texts(options, false).add_array(texts.as_string(), false, options);
+                InferredKind::Null
             }
             DataType::Binary | DataType::LargeBinary | DataType::BinaryView => {
                 InferredKind::Declared(json!({"type": "string", "contentEncoding": "base64"}))
@@ -286,12 +317,15 @@ impl InferredType {
             DataType::FixedSizeBinary(width) => InferredKind::Declared(
                 json!({"type": "string", "contentEncoding": "base64", "format": format!("bytes{width}")}),
             ),
-            DataType::Dictionary(_, values) => return self.add_array(&cast_exact(array, values)?),
-            DataType::RunEndEncoded(_, values) => return self.add_array(&cast_exact(array, values.data_type())?),
+            DataType::Dictionary(_, values) => return self.add_array(&cast_exact(array, values)?, options),
+            DataType::RunEndEncoded(_, values) => {
+                return self.add_array(&cast_exact(array, values.data_type())?, options);
+            }
             DataType::Struct(declared) => {
                 let fields = self.fields()?;
                 let mut children = declared.iter().zip(array.as_struct().columns());
-                return children.try_for_each(|(field, child)| fields.get(field.name(), false)?.add_array(child));
+                return children
+                    .try_for_each(|(field, child)| fields.get(field.name(), false)?.add_array(child, options));
             }
             DataType::List(item)
             | DataType::LargeList(item)
@@ -299,10 +333,10 @@ impl InferredType {
             | DataType::ListView(item)
             | DataType::LargeListView(item) => {
                 let lists = cast_exact(array, &DataType::List(Field::new("", item.data_type().clone(), true).into()))?;
-                return self.items()?.add_array(lists.as_list::<i32>().values());
+                return self.items()?.add_array(lists.as_list::<i32>().values(), options);
             }
             DataType::Map(..) => match self.nested(|| InferredKind::Map(Box::default())) {
-                InferredKind::Map(values) => return values.add_array(array.as_map().values()),
+                InferredKind::Map(values) => return values.add_array(array.as_map().values(), options),
                 _ => return Err(MIXED_TYPES.to_owned()),
             },
             DataType::Union(..) => return Err("is a union, which no column type can hold".to_owned()),
@@ -312,46 +346,63 @@ impl InferredType {
         self.kind.merge(kind)
     }
 
-    fn to_schema(&self, path: &str, warnings: &IngestWarnings) -> Value {
+    /// Returns the JSON Schema of a column that has nothing but text.
+    fn text_schema(&self, texts: &TextProfile, path: &str, options: &IngestOptions) -> Result<Value, String> {
+        Ok(match texts.choose(path, self.is_csv, options)? {
+            TextType::Boolean => json!({"type": "boolean"}),
+            TextType::Number(number) if self.is_csv && (number.fits_i64 || number.fits_f64) => number_schema(number),
+            TextType::Number(number) if let Some(decimal) = widest_decimal(number) => {
+                if !self.is_csv {
+                    options.warnings.add(path, "has numbers in strings, and was declared as a decimal");
+                }
+                decimal
+            }
+            TextType::Number(_) => {
+                options.warnings.add(path, "has numbers that no type holds exactly, and was declared as a string");
+                json!({"type": "string"})
+            }
+            TextType::Time { needs_nanos } => time_schema(needs_nanos),
+            TextType::Date | TextType::Missing | TextType::Text => json!({"type": "string"}),
+        })
+    }
+
+    fn to_schema(&self, path: &str, options: &IngestOptions) -> Result<Value, InputFileError> {
+        let ambiguous = |reason| InputFileError::AmbiguousColumn { column: path.to_owned(), reason };
         let string = || json!({"type": "string"});
+        self.check_texts().map_err(ambiguous)?;
+        let texts = self.texts.as_deref().filter(|texts| !texts.is_empty());
         let mut spec = match &self.kind {
+            InferredKind::Null if let Some(texts) = texts => {
+                self.text_schema(texts, path, options).map_err(ambiguous)?
+            }
             InferredKind::Null => {
-                warnings.add(path, "has no values, and was declared as a string");
+                options.warnings.add(path, "has no values, and was declared as a string (see --column-type)");
                 string()
             }
             InferredKind::Bool => json!({"type": "boolean"}),
-            InferredKind::Number(number) if number.fits_i64 => json!({"type": "integer"}),
-            InferredKind::Number(number) => match widest_decimal(*number) {
-                Some(decimal) if !number.fits_f64 => decimal,
-                None if !number.fits_f64 && self.is_csv => string(),
-                _ => json!({"type": "number"}),
-            },
-            // Integers in strings are usually identifiers.
-            InferredKind::QuotedNumber(number)
-                if let Some(decimal) = widest_decimal(*number).filter(|_| !number.is_integer) =>
-            {
-                warnings.add(path, "has numbers in strings, and was declared as a decimal");
-                decimal
+            InferredKind::Number(number) => {
+                let quoted = texts.map_or(Ok(None), TextProfile::digits).map_err(ambiguous)?;
+                number_schema(merge_digits(Some(*number), quoted).unwrap_or(*number))
             }
-            InferredKind::QuotedNumber(_) | InferredKind::Text => string(),
-            InferredKind::Time { needs_nanos: false } => json!({"type": "string", "format": "date-time"}),
-            InferredKind::Time { needs_nanos: true } => json!({"type": "integer", "format": "epoch-ns"}),
+            InferredKind::Text => string(),
+            InferredKind::Time { needs_nanos } => time_schema(*needs_nanos),
             InferredKind::Declared(spec) => spec.clone(),
             InferredKind::Struct(fields) if fields.list.is_empty() => {
                 json!({"type": "object", "additionalProperties": string()})
             }
-            InferredKind::Struct(fields) => fields.to_schema(&format!("{path}."), warnings),
+            InferredKind::Struct(fields) => fields.to_schema(&format!("{path}."), options)?,
             InferredKind::List(items) => {
-                json!({"type": "array", "items": items.to_schema(&format!("{path}[]"), warnings)})
+                json!({"type": "array", "items": items.to_schema(&format!("{path}[]"), options)?})
             }
             InferredKind::Map(values) => {
-                json!({"type": "object", "additionalProperties": values.to_schema(&format!("{path}{{}}"), warnings)})
+                json!({"type": "object", "additionalProperties": values.to_schema(&format!("{path}{{}}"), options)?})
             }
         };
-        if !self.required {
+        // A word for a missing value becomes null in any other type than a string.
+        if !self.required || (texts.is_some_and(TextProfile::has_missing_word) && spec != string()) {
             spec["type"] = json!([spec["type"], "null"]);
         }
-        spec
+        Ok(spec)
     }
 }
 
@@ -378,30 +429,43 @@ impl InferredFields {
         Ok(field)
     }
 
-    fn add_members(&mut self, members: JsonMembers<'_>, path: &mut Vec<String>) -> Result<(), String> {
+    fn add_members(
+        &mut self,
+        members: JsonMembers<'_>,
+        path: &mut Vec<String>,
+        options: &IngestOptions,
+    ) -> Result<(), String> {
         for (key, value) in members.0 {
+            let is_declared = path.is_empty() && options.column_types.iter().any(|(name, _)| *name == key);
             let field = self.get(&key, false);
             path.push(key);
-            field?.add_json(value.get(), path)?;
+            field?.add_json(if is_declared { "null" } else { value.get() }, path, options)?;
             path.pop();
         }
         Ok(())
     }
 
-    fn add_lines(&mut self, mut lines: TextInput) -> Result<(), IngestChunkError> {
+    fn add_lines(&mut self, mut lines: TextInput, options: &IngestOptions) -> Result<(), IngestChunkError> {
         let (mut line, mut path) = (Vec::new(), Vec::new());
         for row in 0.. {
             let invalid = |reason| IngestChunkError::InvalidRow(row, reason);
-            let Some(object) = next_object(&mut lines, &mut line).map_err(invalid)? else { break };
+            let Some(object) = next_object(&mut lines, &mut line).map_err(|error| text_error(error, row))? else {
+                break;
+            };
             let members = json::deserialize(object).map_err(|error| invalid(format!("invalid JSON: {error}")))?;
-            let added = self.add_members(members, &mut path);
+            let added = self.add_members(members, &mut path, options);
             added.map_err(|reason| invalid(format!("column {:?} {reason}", path.join(".").replace(".[]", "[]"))))?;
         }
         Ok(())
     }
 
     /// Adds the columns of a file, and appends the names given to its unnamed index columns to `indexes`.
-    fn add_batches(&mut self, source: SourceBatches, indexes: &mut Vec<String>) -> Result<(), IngestChunkError> {
+    fn add_batches(
+        &mut self,
+        source: SourceBatches,
+        indexes: &mut Vec<String>,
+        options: &IngestOptions,
+    ) -> Result<(), IngestChunkError> {
         let (fields, is_first) = (source.schema.fields(), self.list.is_empty());
         let index_names = index_column_names(&source.schema);
         indexes.extend(index_names.iter().flatten().cloned());
@@ -419,11 +483,11 @@ impl InferredFields {
             for ((name, field), array) in names.iter().zip(fields).zip(batch.columns()) {
                 let required = !field.is_nullable() && (is_first || !is_declaration);
                 let added = self.get(name, required).and_then(|column| {
-                    if source.is_csv {
-                        column.add_cells(array)
-                    } else {
-                        column.add_array(array)?
+                    if !source.is_csv {
+                        return column.add_array(array, options);
                     }
+                    column.is_csv = true;
+                    column.texts(options, source.has_semicolons).add_array(array.as_string(), true, options);
                     Ok(())
                 });
                 added.map_err(|reason| IngestChunkError::Unreadable(format!("column {name:?} {reason}")))?;
@@ -439,19 +503,32 @@ impl InferredFields {
         Ok(())
     }
 
-    fn to_schema(&self, prefix: &str, warnings: &IngestWarnings) -> Value {
-        let spec = |(name, field): &(String, InferredType)| {
-            (name.clone(), field.to_schema(&format!("{prefix}{name}"), warnings))
-        };
-        let required: Vec<_> = self.list.iter().filter(|(_, field)| field.required).map(|(name, _)| name).collect();
-        json!({"type": "object", "properties": self.list.iter().map(spec).collect::<Map<_, _>>(), "required": required})
+    /// Lets the columns of numbers settle each other's decimal mark.
+    fn settle_spellings(&mut self) {
+        let texts = self.list.iter_mut().filter_map(|(_, column)| column.texts.as_deref_mut());
+        let mut numbers: Vec<_> = texts.filter(|texts| texts.has_only_numbers()).collect();
+        let mut spellings: Vec<_> = numbers.iter().map(|texts| texts.spelling).collect();
+        Spelling::settle(&mut spellings);
+        numbers.iter_mut().zip(spellings).for_each(|(texts, spelling)| texts.spelling = spelling);
+    }
+
+    fn to_schema(&self, prefix: &str, options: &IngestOptions) -> Result<Value, InputFileError> {
+        let mut properties = Map::new();
+        let mut required = Vec::new();
+        for (name, field) in &self.list {
+            let spec = field.to_schema(&format!("{prefix}{name}"), options)?;
+            if spec["type"].is_string() {
+                required.push(name);
+            }
+            properties.insert(name.clone(), spec);
+        }
+        Ok(json!({"type": "object", "properties": properties, "required": required}))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use streamcast_proto::Schema;
 
     use super::*;
     use crate::BulkLoadFileReader;
@@ -487,9 +564,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn csv_loads_with_its_inferred_schema(cells in cells(&format!("{NUMBER}|{TIME}|NaN|True|\"\"|[0-9eé.+: -]{{0,17}}"))) {
+        fn csv_loads_with_its_inferred_schema_or_names_an_option(cells in cells(&format!("{NUMBER}|{TIME}|NaN|True|\"\"|[0-9eé.+: -]{{0,17}}"))) {
             let text: String = cells.iter().map(|cell| format!("{cell},x\n")).collect();
-            prop_assert_eq!(infer_and_load(&format!("a,b\n{text}"))?, cells.len());
+            match infer_and_load(&format!("a,b\n{text}")) {
+                Ok(rows) => prop_assert_eq!(rows, cells.len()),
+                Err(error) => prop_assert!(error.to_string().contains(" --"), "{error}"),
+            }
         }
 
         #[test]

@@ -1,4 +1,4 @@
-//! Input files of a bulk load: pipes, gzip, Zstandard and zip, and format detection.
+//! Input files of a bulk load: pipes, gzip, Zstandard and zip, text encodings and format detection.
 //!
 //! Text is decompressed as a stream. Pipes and compressed Parquet or Arrow files are spooled to an unlinked temporary
 //! file, because they are read more than once or out of order.
@@ -13,39 +13,40 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
-use streamcast_columnar::{IngestFormat, InputFileError};
+use streamcast_columnar::{IngestEncoding, IngestFormat, IngestOptions, InputFileError};
 use zip::ZipArchive;
 
 use super::error::IngestError;
-
-/// The UTF-8 byte order mark, which some programs write at the start of text files.
-pub(super) const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
+use super::zip_notes::{is_note_name, is_prose};
 
 /// Number of leading bytes from which compression and format are detected.
-const PREFIX_BYTES: usize = 512;
+const PREFIX_BYTES: usize = 4096;
 
-/// Maximum number of gzip and Zstandard layers around one file.
-const MAX_COMPRESSION_LAYERS: usize = 2;
+/// A compressed Parquet or Arrow file may unpack to this many bytes, or to this multiple of the input's size.
+const MAX_UNPACKED_BYTES: u64 = 1 << 30;
+const MAX_UNPACKED_RATIO: u64 = 200;
 
 /// Buffered text of a CSV or NDJSON file.
 pub(super) type TextInput = BufReader<Box<dyn Read + Send>>;
 
 /// An input of a bulk load that can be read any number of times. A regular file is not kept open.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct InputFile {
     name: PathBuf,
     /// Copy of standard input or of a pipe.
-    spooled: Option<File>,
+    spooled: Option<Arc<File>>,
     bytes: u64,
 }
 
 impl InputFile {
-    /// Prepares `path`, or standard input if it is `-`. A pipe is read to its end. A compressed file is decompressed
-    /// once, because its checksum comes last and must be verified before any row is loaded.
+    /// Prepares `path`, or standard input if it is `-`. A pipe is read to its end.
+    ///
+    /// The checksum of a compressed file comes last, so its rows may only be committed once all of them are read.
     ///
     /// # Errors
-    /// If the input cannot be read or spooled, or is a truncated or corrupt archive.
+    /// If the input cannot be read or spooled, or is not the archive that its first bytes announce.
     pub fn open(path: &Path) -> Result<Self, IngestError> {
         let is_stdin = path == Path::new("-");
         let name = if is_stdin { Path::new("standard input") } else { path };
@@ -60,13 +61,8 @@ impl InputFile {
             }
         };
         let bytes = file.metadata().map_err(io("open"))?.len();
-        let input = Self { name: name.to_owned(), spooled: is_spooled.then_some(file), bytes };
-        for member in input.members(Arc::default())? {
-            let InputMember { name, content, .. } = member?;
-            if let MemberContent::Stream(mut stream) = content {
-                io::copy(&mut stream, &mut io::sink()).map_err(|error| corrupt_archive(&name, error))?;
-            }
-        }
+        let input = Self { name: name.to_owned(), spooled: is_spooled.then(|| Arc::new(file)), bytes };
+        input.members(0, &IngestOptions::default(), Arc::default())?.next().transpose()?;
         Ok(input)
     }
 
@@ -90,9 +86,15 @@ impl InputFile {
             .map_or_else(|| self.name.clone(), |file| format!("/proc/self/fd/{}", file.as_raw_fd()).into())
     }
 
-    /// Iterates over the files of a zip archive in their stored order, or yields the input itself. Adds the bytes read
-    /// from the input to `bytes_read`.
-    pub(super) fn members(&self, bytes_read: Arc<AtomicU64>) -> Result<InputMembers, IngestError> {
+    /// Iterates over the data files of a zip archive in their stored order, from the [`InputMember::index`] `first`, or
+    /// yields the input itself. Adds the bytes read from the input to `bytes_read`.
+    pub(super) fn members(
+        &self,
+        first: usize,
+        options: &IngestOptions,
+        bytes_read: Arc<AtomicU64>,
+    ) -> Result<InputMembers, IngestError> {
+        let max_unpacked_bytes = MAX_UNPACKED_BYTES.max(self.bytes.saturating_mul(MAX_UNPACKED_RATIO));
         let name = self.name.clone();
         let io = |action| move |source| IngestError::Io { action, path: self.name.clone(), source };
         let file = File::open(self.content_path()).map_err(io("open"))?;
@@ -101,32 +103,55 @@ impl InputFile {
         prefix.truncate(length);
         let file = ByteCountingFileReader { file, bytes_read };
         if !matches!(prefix[..], [b'P', b'K', 3, 4, ..] | [b'P', b'K', 5, 6, ..]) {
-            let member = InputMember { name, prefix, content: MemberContent::File(file) };
+            let member = InputMember { name, index: 0, max_unpacked_bytes, prefix, content: MemberContent::File(file) };
             return Ok(Box::new(std::iter::once(member.decompress())));
         }
         let archive = ZipArchive::new(file).map_err(|error| corrupt_archive(&name, error))?;
         let names = archive.file_names_raw().map(|member| String::from_utf8_lossy(member).into_owned());
-        let members: Vec<_> = names.enumerate().filter(|(_, member)| is_data_member(member)).collect();
-        if members.is_empty() || archive.has_duplicate_names() {
-            return Err(corrupt_archive(&name, "the archive has no files, or two with the same name"));
+        let members: Vec<_> = names.enumerate().filter(|(_, member)| is_visible_file(member)).collect();
+        if members.iter().all(|(_, member)| is_note_name(member)) || archive.has_duplicate_names() {
+            let reason = "the zip archive has no data files, or two with the same name; save a spreadsheet as CSV";
+            return Err(IngestError::InvalidFile { path: name, cause: InputFileError::unreadable(reason) });
         }
+        let may_have_prose = members.iter().filter(|(_, member)| !is_note_name(member)).count() > 1;
         let archive = Arc::new(Mutex::new(archive));
-        Ok(Box::new(members.into_iter().map(move |(index, member)| {
+        let options = options.clone();
+        let open = move |(index, member): (usize, String)| {
             let name = PathBuf::from(format!("{}:{}", name.display(), member.escape_debug()));
-            let reader = ZipMemberReader::start(Arc::clone(&archive), index);
-            InputMember::from_stream(&name, reader.map_err(|error| corrupt_archive(&name, error))?)?.decompress()
-        })))
+            if !is_note_name(&member) {
+                let reader = ZipMemberReader::start(Arc::clone(&archive), index);
+                let member = InputMember::from_stream(&name, reader.map_err(|error| corrupt_archive(&name, error))?)?;
+                if !(may_have_prose && member.is_prose(&options)) {
+                    return InputMember { index, max_unpacked_bytes, ..member }.refuse_compression().map(Some);
+                }
+            }
+            options.warnings.add_line(format!("{} holds no rows, and was skipped", name.display()));
+            Ok(None)
+        };
+        Ok(Box::new(
+            members.into_iter().filter(move |(index, _)| *index >= first).map(open).filter_map(Result::transpose),
+        ))
     }
 }
 
 /// Whether a zip entry is neither a directory nor a hidden file, such as the `._*` metadata that macOS adds.
-fn is_data_member(name: &str) -> bool {
+fn is_visible_file(name: &str) -> bool {
     name.rsplit('/').next().is_some_and(|file| !file.is_empty() && !file.starts_with('.'))
 }
 
 fn corrupt_archive(name: &Path, error: impl std::fmt::Display) -> IngestError {
     let cause = InputFileError::Unreadable(format!("decompression failed: {error}"));
     IngestError::InvalidFile { path: name.to_owned(), cause }
+}
+
+/// Converts text to UTF-8 from the encoding of its byte order mark, or else from that of `options`.
+fn decode<R: Read>(input: R, options: &IngestOptions) -> impl Read + use<R> {
+    DecodeReaderBytesBuilder::new()
+        .encoding(options.encoding.and_then(IngestEncoding::source))
+        .bom_override(true)
+        .utf8_passthru(options.encoding.and_then(IngestEncoding::source).is_none())
+        .strip_bom(true)
+        .build(input)
 }
 
 /// Copies `input` to an unlinked file in the temporary directory, positioned at its start.
@@ -143,6 +168,10 @@ pub(super) type InputMembers = Box<dyn Iterator<Item = Result<InputMember, Inges
 pub(super) struct InputMember {
     /// Name for messages; `archive.zip:member.csv` within a zip archive.
     pub name: PathBuf,
+    /// Position in the zip archive, or 0.
+    pub index: usize,
+    /// Limit on the size of a temporary copy of the content.
+    max_unpacked_bytes: u64,
     /// Copy of the first [`PREFIX_BYTES`] of the content.
     prefix: Vec<u8>,
     content: MemberContent,
@@ -159,23 +188,54 @@ impl InputMember {
         let read = stream.by_ref().take(PREFIX_BYTES as u64).read_to_end(&mut prefix);
         read.map_err(|error| corrupt_archive(name, error))?;
         let content = MemberContent::Stream(Box::new(Cursor::new(prefix.clone()).chain(stream)));
-        Ok(Self { name: name.to_owned(), prefix, content })
+        Ok(Self { name: name.to_owned(), index: 0, max_unpacked_bytes: MAX_UNPACKED_BYTES, prefix, content })
     }
 
-    fn decompress(mut self) -> Result<Self, IngestError> {
-        for _ in 0..MAX_COMPRESSION_LAYERS {
-            let name = self.name.clone();
-            self = match self.prefix[..] {
-                [0x1f, 0x8b, ..] => Self::from_stream(&name, MultiGzDecoder::new(self.into_stream()))?,
-                // A data frame, or a skippable frame (RFC 8878, section 3.1).
-                [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
-                    let decoder = zstd::Decoder::new(self.into_stream());
-                    Self::from_stream(&name, decoder.map_err(|error| corrupt_archive(&name, error))?)?
-                }
-                _ => break,
-            };
+    fn is_gzip(&self) -> bool {
+        self.prefix.starts_with(&[0x1f, 0x8b])
+    }
+
+    /// Whether the content starts with a data frame or a skippable frame (RFC 8878, section 3.1).
+    fn is_zstandard(&self) -> bool {
+        matches!(self.prefix[..], [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..])
+    }
+
+    fn decompress(self) -> Result<Self, IngestError> {
+        let name = self.name.clone();
+        let max_unpacked_bytes = self.max_unpacked_bytes;
+        let member = if self.is_gzip() {
+            Self::from_stream(&name, MultiGzDecoder::new(self.into_stream()))?
+        } else if self.is_zstandard() {
+            let decoder = zstd::Decoder::new(self.into_stream());
+            Self::from_stream(&name, decoder.map_err(|error| corrupt_archive(&name, error))?)?
+        } else {
+            return Ok(self);
+        };
+        Self { max_unpacked_bytes, ..member }.refuse_compression()
+    }
+
+    /// Fails if the content is compressed again. Each layer multiplies the size that a small input can unpack to.
+    fn refuse_compression(self) -> Result<Self, IngestError> {
+        if self.is_gzip() || self.is_zstandard() || self.prefix.starts_with(b"PK\x03\x04") {
+            let cause =
+                InputFileError::unreadable("it is compressed twice, and the limit is one layer; unpack it first");
+            return Err(IngestError::InvalidFile { path: self.name, cause });
         }
         Ok(self)
+    }
+
+    /// Returns the start of the content as text.
+    fn text_prefix(&self, options: &IngestOptions) -> Vec<u8> {
+        let mut text = Vec::new();
+        // Reading from memory cannot fail.
+        let _ = decode(&self.prefix[..], options).read_to_end(&mut text);
+        text
+    }
+
+    fn is_prose(&self, options: &IngestOptions) -> bool {
+        matches!(self.extension().as_str(), "" | "txt")
+            && self.detect_format(options) == Some(IngestFormat::Csv)
+            && is_prose(&String::from_utf8_lossy(&self.text_prefix(options)))
     }
 
     /// Returns the lowercase file extension, ignoring one that names a compression.
@@ -186,9 +246,10 @@ impl InputMember {
     }
 
     /// Detects the format from the first bytes and the extension. Text that is not JSON is CSV.
-    pub(super) fn detect_format(&self) -> Option<IngestFormat> {
-        let text = self.prefix.strip_prefix(UTF8_BOM).unwrap_or(&self.prefix).trim_ascii_start();
-        let is_text = !text.is_empty() && text.iter().all(|byte| *byte >= b' ' || byte.is_ascii_whitespace());
+    pub(super) fn detect_format(&self, options: &IngestOptions) -> Option<IngestFormat> {
+        let text = self.text_prefix(options);
+        let text = text.trim_ascii_start();
+        let is_text = !text.is_empty() && text.iter().take(512).all(|byte| *byte >= b' ' || byte.is_ascii_whitespace());
         match (&self.prefix[..], self.extension().as_str()) {
             ([b'P', b'A', b'R', b'1', ..], _) => Some(IngestFormat::Parquet),
             ([b'A', b'R', b'R', b'O', b'W', b'1', ..], _) => Some(IngestFormat::ArrowFile),
@@ -207,14 +268,9 @@ impl InputMember {
         }
     }
 
-    /// Returns the content as text, without a byte order mark.
-    pub(super) fn into_text(self) -> io::Result<TextInput> {
-        let has_bom = self.prefix.starts_with(UTF8_BOM);
-        let mut text = BufReader::with_capacity(1 << 20, self.into_stream());
-        if has_bom {
-            text.read_exact(&mut [0; UTF8_BOM.len()])?;
-        }
-        Ok(text)
+    /// Returns the content as UTF-8, without a byte order mark.
+    pub(super) fn into_text(self, options: &IngestOptions) -> TextInput {
+        BufReader::with_capacity(256 << 10, Box::new(decode(self.into_stream(), options)))
     }
 
     /// Returns the content as a seekable file.
@@ -222,7 +278,14 @@ impl InputMember {
         match self.content {
             MemberContent::File(file) => Ok(file),
             MemberContent::Stream(stream) => {
-                Ok(ByteCountingFileReader { file: spool(stream)?, bytes_read: Arc::default() })
+                let limit = self.max_unpacked_bytes;
+                let file = spool(stream.take(limit.saturating_add(1)))?;
+                if file.metadata()?.len() > limit {
+                    return Err(io::Error::other(format!(
+                        "it unpacks to more than the limit of {limit} bytes; unpack it first"
+                    )));
+                }
+                Ok(ByteCountingFileReader { file, bytes_read: Arc::default() })
             }
         }
     }

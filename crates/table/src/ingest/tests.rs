@@ -297,7 +297,7 @@ fn invalid_text_input_is_reported_with_its_position() {
         ("d.ndjson", format!("{good}{{\"id\":1,\"px\":1,\"s\":\"\",\"zz\":1}}"), "row 2 of ", "zz"),
         ("e.csv", "id,px,n,s,raw\n1,1,,,\n1,1,3000000000,,\n".to_owned(), "row 2 of ", "3000000000"),
         ("f.csv", "id,px,n,s,raw\n,1,,,\n".to_owned(), "row 1 of ", "null"),
-        ("g.csv", "id,px,n,s,raw\n1,nan,,,\n".to_owned(), "row 1 of ", "finite"),
+        ("g.csv", "id,px,n,s,raw\n1,nan,,,\n".to_owned(), "row 1 of ", "null"),
         ("h.csv", "id,px,n,s,raw\n1,1,,,\n1,1,,,0\n".to_owned(), "row 2 of ", "base16"),
         ("i.csv", "id,px,n,s,raw\n1,1,,\n".to_owned(), "row 1 of ", "4 cells"),
         ("j.csv", "id,px,n,s,raw\n1,1,,\"a,\n".to_owned(), "row 1 of ", "quote"),
@@ -305,10 +305,8 @@ fn invalid_text_input_is_reported_with_its_position() {
         ("l.csv", "id,px,n,s,raw,litelink_offset\n".to_owned(), "columns", "litelink_offset"),
         ("m.csv", "id,px,n,s,raw,streamcast_ts\n".to_owned(), "columns", "streamcast_ts"),
         ("n.csv", "id,px,n,s,raw,zz\n".to_owned(), "columns", "\"zz\""),
-        ("o.csv", "id,px,n,s,raw,s\n".to_owned(), "columns", "duplicate column"),
+        ("o.csv", "id,px,n,s,raw,s\n".to_owned(), "columns", "\"s_2\""),
         ("p.csv", String::new(), "cannot read", "header"),
-        ("t.csv", "id,px,n,s,raw\r1,1,,,\r".to_owned(), "cannot read", "carriage return"),
-        ("u.csv", "id,px,n,s,\"raw\"\r1,1,,,\n1,1,,,\n".to_owned(), "cannot read", "carriage return"),
         ("q.bin", "what\0".to_owned(), "cannot read", "format"),
         ("r.bin", "PAR1what".to_owned(), "cannot read", ""),
         ("s.bin", "ARROW1what".to_owned(), "cannot read", ""),
@@ -547,12 +545,12 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_csv_does_not_panic(text in "\u{feff}?(id,s|\"s\",id)\r?\n(1,a\n|1[.]0,|[a1,\"\r\n é]){0,12}") {
+    fn arbitrary_csv_does_not_panic(text in "\u{feff}?(id,s|\"s\",id)\r?\n(1,a\n|1[.]0,|Total|[a1,;=#\"\r\n é]){0,12}") {
         let layout = layout(r#"{"id":{"type":["integer","null"]},"s":{"type":"string"}}"#);
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("a.csv");
         fs::write(&path, text).expect("written");
-        for error in open(&path, &layout).expect("opens").filter_map(Result::err) {
+        for error in open(&path, &layout).into_iter().flatten().filter_map(Result::err) {
             // This text marks a caught decoder panic.
             assert!(!error.to_string().contains("decoder panicked"), "{error}");
         }
