@@ -1,7 +1,7 @@
 //! The properties that the fuzz targets check. Each `check_` function panics if its input violates one.
 //!
-//! The libFuzzer programs in `fuzz/` and the replay of their seeds both call this crate. The parsers of the auth, streams and
-//! table crates are crate-private, so they are included by path. That also keeps SQLite, Arrow and the HTTP server out
+//! The libFuzzer programs in `fuzz/` and the replay of their seeds both call this crate. The parsers of the auth, streams,
+//! columnar and table crates are crate-private, so they are included by path. That also keeps SQLite, Arrow and the HTTP server out
 //! of the sanitizer build.
 
 // The unit tests of the included files compile only in their own crates.
@@ -11,6 +11,7 @@
 
 mod auth;
 mod batches;
+mod csv;
 mod filter;
 mod proxy_header;
 mod publish_frame;
@@ -48,6 +49,7 @@ mod request {
 
 pub use auth::{check_credentials, check_policy};
 pub use batches::{check_cursors, check_entries};
+pub use csv::check_csv;
 pub use filter::check_filter;
 pub use proxy_header::check_proxy_header;
 pub use publish_frame::check_publish_frame;
@@ -68,6 +70,7 @@ pub struct FuzzTarget {
 /// All fuzz targets.
 pub const FUZZ_TARGETS: &[FuzzTarget] = &[
     FuzzTarget { name: "authorization", check: check_credentials },
+    FuzzTarget { name: "csv", check: check_csv },
     FuzzTarget { name: "cursor", check: check_cursors },
     FuzzTarget { name: "entries", check: check_entries },
     FuzzTarget { name: "filter", check: check_filter },
