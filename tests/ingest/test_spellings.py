@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.parquet
 import pytest
 
-from ingest.loader import DATE_TIME, INTEGER, NUMBER, STRING, nullable
+from ingest.loader import DATE_TIME, INTEGER, NUMBER, STRING, decimal, nullable
 
 SCHEMA = {"at": DATE_TIME, "symbol": STRING, "close": nullable(NUMBER), "volume": INTEGER}
 TIMES = [datetime(2025, 3, 4, 9, 30, tzinfo=UTC), datetime(2025, 3, 14, 16, 0, tzinfo=UTC)]
@@ -17,11 +17,15 @@ HEADER, FIRST, SECOND = "at,symbol,close,volume", "2025-03-04 09:30:00,ABC,1234.
 CLEAN = f"{HEADER}\n{FIRST}\n{SECOND}\n"
 
 EXPORTS = {
-    "us spreadsheet": 'At,Symbol,Close,Volume\r\n3/4/2025 9:30 AM,ABC,"$1,234.50 ","1,500",,\r\n,,,\r\n3/14/2025 4:00 PM,NA,($0.25),750,,\r\n,,,',
-    "german bank": '"Konto:";"DE12";\n"Von:";"01.03.2025";\n\nat;symbol;close;volume;\n04.03.25 09:30;ABC;1.234,50 €;1.500;\n14.03.25 16:00;NA;0,25- €;750;\n',
+    "us spreadsheet": 'At,Symbol,Close,Volume\r\n3/4/2025 9:30 AM,ABC,"$1,234.50 ","1,500",,\r\n'
+        ',,,\r\n3/14/2025 4:00 PM,NA,($0.25),750,,\r\n,,,',
+    "german bank": '"Konto:";"DE12";\n"Von:";"01.03.2025";\n\nat;symbol;close;volume;\n'
+        '04.03.25 09:30;ABC;1.234,50 €;1.500;\n14.03.25 16:00;NA;0,25- €;750;\n',
     "french": "sep=;\nat;symbol;close;volume\n04/03/2025 09:30;ABC;1\u202f234,5;1\u00a0500\n14/03/2025 16:00;NA;\u22120,25;750\n",
-    "metatrader": "<AT>\t<SYMBOL>\t<CLOSE>\t<VOLUME>\n2025.03.04 09:30\tABC\t1234.50000\t1500\n2025.03.14 16:00\tNA\t-0.25000\t750\n".encode("utf-16"),
-    "broker": '"at","symbol","close","volume"\n"20250304;093000","ABC","+1234.5","1.5K"\n"2025-03-14, 16:00:00","NA","-.25","750"\n"Total","","1234.25","2250"\n',
+    "metatrader": "<AT>\t<SYMBOL>\t<CLOSE>\t<VOLUME>\n"
+        "2025.03.04 09:30\tABC\t1234.50000\t1500\n2025.03.14 16:00\tNA\t-0.25000\t750\n".encode("utf-16"),
+    "broker": '"at","symbol","close","volume"\n"20250304;093000","ABC","+1234.5","1.5K"\n'
+        '"2025-03-14, 16:00:00","NA","-.25","750"\n"Total","","1234.25","2250"\n',
     "padded": 'at , symbol , close , volume\n4 Mar 2025 09:30, "ABC" , 1234.5 ,"  1500"\n14 Mar 2025 16:00,  NA  , -0.25, 750\n',
     "old mac": CLEAN.replace("\n", "\r"),
     "titles": f'"Bars" of March; all venues\nExported,2025-04-01,,\n,,,\nTrade,,Amounts,\n{CLEAN}',
@@ -30,27 +34,28 @@ EXPORTS = {
     "yfinance": f"Price,symbol,close,volume\nTicker,ABC,ABC,ABC\nat,,,\n{FIRST}\n{SECOND}\n",
     "yfinance by ticker": f"Ticker,ABC,ABC,ABC\nPrice,symbol,close,volume\nat,,,\n{FIRST}\n{SECOND}\n",
     "r": '"","at","symbol","close","volume"\n"1",2025-03-04 09:30:00,"ABC",1234.5,1.5e+03\n"2",2025-03-14 16:00:00,"NA",-0.25,750\n',
-    "json": '{"At":"03/04/2025 09:30","symbol":"ABC","close":"1,234.50","volume":1500}\r{"At":"03/14/2025 16:00","symbol":"NA","close":-0.25,"volume":"750"}'.encode("utf-16"),
+    "json": '{"At":"03/04/2025 09:30","symbol":"ABC","close":"1,234.50","volume":1500}\r'
+        '{"At":"03/14/2025 16:00","symbol":"NA","close":-0.25,"volume":"750"}'.encode("utf-16"),
 }  # fmt: skip
 
 
 def test_exports_load_into_a_declared_schema(loader):
     loader.create(**SCHEMA)
     loader.ingest(*(loader.write(name, content) for name, content in EXPORTS.items()))
-    assert loader.columns() == {name: values * len(EXPORTS) for name, values in zip(SCHEMA, ROWS)}
+    assert loader.columns() == {name: values * len(EXPORTS) for name, values in zip(SCHEMA, ROWS, strict=True)}
 
 
 @pytest.mark.parametrize("name", EXPORTS)
 def test_export_loads_into_its_inferred_schema(offline, name):
     offline.run("create", "s", "--from", offline.write(name, EXPORTS[name]))
     offline.ingest(name)
-    assert {name.strip("<>").lower(): values for name, values in offline.columns().items()} == dict(zip(SCHEMA, ROWS))
+    assert {name.strip("<>").lower(): values for name, values in offline.columns().items()} == dict(zip(SCHEMA, ROWS, strict=True))
 
 
 @pytest.mark.parametrize("content, says, options", [
     (f"{HEADER}\n04/03/2025 09:30,ABC,1234.5,1500\n{SECOND}", "--time-format", ["--time-format", "%d/%m/%Y %H:%M"]),
     (CLEAN.replace("2025-03-04 09:30:00", "25063 0930"), "--time-format", ["--time-format", "%y%j %H%M"]),
-    (CLEAN.replace("close,", "close,größe,").replace(",1500", ",,1500").replace(",750", ",,750").encode("cp1252"), "--encoding", ["--encoding", "latin1"]),
+    (f"{HEADER},note\n{FIRST},größer\n{SECOND},".encode("cp1252"), "--encoding", ["--encoding", "latin1"]),
     (f"{HEADER}\n{FIRST}\nend of day,x\n{SECOND}", "--skip-lines 3", ["--skip-lines", "3"]),
     (f"{HEADER}\n{FIRST}\nThe rows of the second week\n{SECOND}", "--skip-lines 3", ["--skip-lines", "3"]),
     (f"{CLEAN}2025-03-14 16:00:00,N", "--skip-lines 4", ["--skip-lines", "4-9"]),
@@ -100,6 +105,14 @@ def test_contradiction_within_a_column_is_refused(offline, spec, cells, says):
     offline.refuse(offline.write("a.csv", "id;v\n" + "".join(f"1;{cell}\n" for cell in cells)), says=["row 2", says, cells[1]])
 
 
+def test_json_strings_have_one_decimal_mark(offline):
+    offline.create(v=NUMBER, d=nullable(decimal(9, 3)))
+    offline.refuse(offline.write("a.ndjson", '{"v":1,"d":"1.500"}\n{"v":1,"d":"9,5"}'), says=["row 2", "--decimal-mark"])
+    offline.ingest("a.ndjson", "--decimal-mark", ",")
+    offline.ingest(offline.write("b.ndjson", '{"v":"1.500"}\n{"v":"9,5"}'))
+    assert offline.columns() == {"v": [1, 1, 1500, 9.5], "d": [1500, Decimal("9.5"), None, None]}
+
+
 def test_missing_words_are_null_except_in_strings(offline):
     words = ["null", "NA", "-", "#N/A", "None", "."]
     file = offline.write("a.csv", "v,s\n1.5,x\n" + "".join(f"{word},{word}\n" for word in [*words, "\\N", "-999"]))
@@ -128,7 +141,7 @@ def test_codes_stay_text(offline):
         "version": ["1.1", "1.10", "1.2"],
         "ric": ["7203.T", "6758.T", "9984.T"],
     }
-    file = offline.write("a.csv", "\n".join(map(",".join, [columns, *zip(*columns.values())])).replace("00123", '="00123"'))
+    file = offline.write("a.csv", "\n".join(map(",".join, [columns, *zip(*columns.values(), strict=True)])).replace("00123", '="00123"'))
     assert offline.run("create", "s", "--from", file)[1].count("declared as a string") >= 6
     offline.ingest(file)
     assert offline.columns() == columns

@@ -1,5 +1,7 @@
 //! Matches the column names of a file with those of a stream.
 
+use std::collections::HashSet;
+
 use streamcast_proto::Schema;
 
 /// Returns the letters that identify a name, so that `Adj Close` and `<ADJCLOSE>` equal `adj_close`.
@@ -27,4 +29,20 @@ pub(super) fn match_columns(names: &[impl AsRef<str>], schema: &Schema) -> Vec<O
         }
     }
     matches
+}
+
+/// The names of a stream's columns, for recognizing a header.
+pub(super) struct KnownNames(HashSet<String>);
+
+impl KnownNames {
+    pub(super) fn new(schema: Option<&Schema>) -> Self {
+        let columns = schema.map_or(&[][..], Schema::columns);
+        Self(columns.iter().map(|column| significant(&column.name).collect()).collect())
+    }
+
+    /// Returns the number of columns that `cells` name.
+    pub(super) fn count(&self, cells: &[String]) -> usize {
+        let names = cells.iter().filter(|cell| !cell.is_empty()).map(|cell| significant(cell).collect::<String>());
+        names.filter(|name| self.0.contains(name)).collect::<HashSet<_>>().len()
+    }
 }

@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 use streamcast_columnar::{IngestOptions, InputFileError, NumberCell, TimeText, abbreviate};
 use streamcast_proto::Schema;
 
-use super::column_names::match_columns;
+use super::column_names::KnownNames;
 use super::csv_record::{CsvRecord, CsvRecordParser};
 use super::lines::TextError;
 
@@ -139,6 +139,7 @@ impl<'a> Head<'a> {
         let mut parser = CsvRecordParser::new(text, delimiter, options.escape);
         parser.lines_read = lines_before;
         parser.skipped_lines.clone_from(&options.skip_lines);
+        let known_names = KnownNames::new(schema);
         let mut record = CsvRecord::default();
         let mut records = Vec::new();
         loop {
@@ -154,7 +155,7 @@ impl<'a> Head<'a> {
                     last_line: parser.lines_read,
                     is_quoted: record.cells().all(|cell| cell.is_quoted),
                     values: cells.iter().filter(|cell| is_number_or_time(cell)).count(),
-                    known_names: schema.map_or(0, |schema| match_columns(&cells, schema).iter().flatten().count()),
+                    known_names: known_names.count(&cells),
                     cells,
                     flaw,
                 });

@@ -23,6 +23,8 @@ pub(super) struct NdjsonReader {
     rows: RecordBatchBuilder,
     /// Whether lines go through [`convert_row`]. That is slower, so it starts with the first line that needs it.
     converts: bool,
+    /// Whether some line was loaded as it is.
+    has_unconverted_rows: bool,
     has_doubles: bool,
     /// The key of each epoch column in a canonical row, and its unit.
     epoch_keys: Vec<(Finder<'static>, EpochUnit)>,
@@ -48,8 +50,10 @@ impl NdjsonReader {
             ColumnDataType::EpochTime(unit) => Some((Finder::new(column.key_prefix()).into_owned(), unit)),
             _ => None,
         });
-        let has_options =
-            options.epoch_unit.is_some() || !options.null_words.is_empty() || !options.time_formats.is_empty();
+        let has_options = options.epoch_unit.is_some()
+            || options.decimal_mark.is_some()
+            || !options.null_words.is_empty()
+            || !options.time_formats.is_empty();
         Self {
             input,
             reopen: Some(reopen),
@@ -59,6 +63,7 @@ impl NdjsonReader {
             parser: PublishFrameParser::new(),
             rows: RecordBatchBuilder::new(layout.clone()),
             converts: has_options || columns.iter().any(|column| needs_conversion(&column.kind)),
+            has_unconverted_rows: false,
             has_doubles: columns.iter().any(|column| contains(&column.kind, |kind| *kind == ColumnDataType::Float64)),
             epoch_keys: epoch_keys.collect(),
         }
@@ -114,11 +119,21 @@ impl NdjsonReader {
             && let Ok(rows) = parse(line)
             && rows.iter().all(|row| has_plausible_epochs(row, &self.epoch_keys))
         {
+            self.has_unconverted_rows = true;
             return Ok(rows);
+        }
+        if !self.converts && self.has_unconverted_rows {
+            // The decimals of those lines were read with a point, and the others must agree.
+            let columns = schema.columns().iter().enumerate();
+            let decimals = columns.filter(|(_, column)| matches!(column.kind, ColumnDataType::Decimal { .. }));
+            decimals.for_each(|(index, _)| self.survey.observe(index, "0.0"));
         }
         self.converts = true;
         let Some(members) = JsonMembers::parse(line) else { return parse(line) };
         observe(&mut self.survey, &members, schema);
+        if self.reopen.is_some() && !self.survey.settle() {
+            return Err("has a value that only a survey of the file can settle".to_owned());
+        }
         parse(&convert_row(&members, schema, &self.survey, &self.options)?)
             .map_err(|reason| with_value(reason, &members))
     }
