@@ -17,6 +17,7 @@ use streamcast_columnar::{
 use streamcast_proto::Schema;
 
 use super::error::ParquetCodecError;
+use crate::metadata::field_ids::stored_field_ids;
 
 /// Arrow schema metadata key that marks a schemaless stream, whose single column holds each row's JSON text.
 const ANY_OBJECT_KEY: &str = "streamcast.any_object";
@@ -103,7 +104,7 @@ impl StoredLayout for TableLayout {
             return Err(invalid_stored_schema(format!("the log has no timestamp column {TIMESTAMP_COLUMN:?}")));
         }
         let schema = Schema::compile(schema, true).map_err(|error| invalid_stored_schema(error.to_string()))?;
-        Ok(TableLayout::new(&schema)?)
+        Ok(TableLayout::new(&schema)?.with_field_ids(&stored_field_ids(system_schema))?)
     }
 }
 
@@ -159,6 +160,7 @@ fn iceberg_type(field: &Field) -> Result<Type, ParquetCodecError> {
         DataType::Float64 => Type::Primitive(PrimitiveType::Double),
         DataType::Utf8 => Type::Primitive(PrimitiveType::String),
         DataType::Timestamp(TimeUnit::Microsecond, Some(_)) => Type::Primitive(PrimitiveType::Timestamptz),
+        DataType::Date32 => Type::Primitive(PrimitiveType::Date),
         DataType::Decimal128(precision, scale) => Type::Primitive(PrimitiveType::Decimal {
             precision: (*precision).into(),
             scale: u32::try_from(*scale).map_err(|_| unknown())?,
@@ -205,6 +207,7 @@ fn arrow_field(field: &NestedField) -> Result<Field, ParquetCodecError> {
         Type::Primitive(PrimitiveType::Double) => DataType::Float64,
         Type::Primitive(PrimitiveType::String) => DataType::Utf8,
         Type::Primitive(PrimitiveType::Timestamptz) => DataType::Timestamp(TimeUnit::Microsecond, Some("UTC".into())),
+        Type::Primitive(PrimitiveType::Date) => DataType::Date32,
         Type::Primitive(PrimitiveType::Decimal { precision, scale }) => DataType::Decimal128(
             u8::try_from(*precision).map_err(|_| unsupported())?,
             i8::try_from(*scale).map_err(|_| unsupported())?,
@@ -246,6 +249,7 @@ fn field_json_schema(field: &Field) -> Result<Value, ParquetCodecError> {
             json!({"type": "integer", "format": field.metadata().get(EPOCH_UNIT_KEY).map_or("int64", String::as_str)})
         }
         DataType::Timestamp(TimeUnit::Microsecond, Some(_)) => json!({"type": "string", "format": "date-time"}),
+        DataType::Date32 => json!({"type": "string", "format": "date"}),
         DataType::Decimal128(precision, scale) => {
             json!({"type": "string", "format": format!("decimal({precision},{scale})")})
         }
