@@ -146,7 +146,7 @@ def test_arrow_types_survive(offline):
     pyarrow.parquet.write_table(table, offline.home / "a.parquet")
     offline.run("create", "s", "--from", "a.parquet")
     offline.ingest("a.parquet")
-    assert offline.columns() == table.drop_columns("nanos").to_pydict() | {"nanos": [1, None], "day": ["2021-01-08", None], "delay": ["PT1.5S", None]}
+    assert offline.columns() == table.drop_columns("nanos").to_pydict() | {"nanos": [1, None], "delay": ["PT1.5S", None]}
 
 
 def test_one_second_bars_equal_those_of_the_original_file(loader):

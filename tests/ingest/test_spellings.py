@@ -1,7 +1,7 @@
 """Files as vendors, brokers and spreadsheets write them load like clean ones, or are refused with the option that settles them."""
 
 import json
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
 
 import pyarrow as pa
@@ -103,6 +103,23 @@ def test_last_row_decides_for_the_first(offline, suffix):
 def test_contradiction_within_a_column_is_refused(offline, spec, cells, says):
     offline.create(id=INTEGER, v=spec)
     offline.refuse(offline.write("a.csv", "id;v\n" + "".join(f"1;{cell}\n" for cell in cells)), says=["row 2", says, cells[1]])
+
+
+@pytest.mark.parametrize("suffix", ["csv", "ndjson"])
+def test_dates_get_a_date_column(offline, suffix):
+    columns = {
+        "traded": ["04/03/2025", "14/03/2025"],
+        "settled": ["04/03/2025", "null"],
+        "booked": ["Mar 4, 2025", "2025-03-14"],
+        "ExpiryDate": ["20250304", "20250314"],
+    }
+    rows = pa.table(columns).to_pylist()
+    lines = [";".join(columns), *(";".join(row.values()) for row in rows)] if suffix == "csv" else map(json.dumps, rows)
+    offline.run("create", "s", "--from", offline.write("a", "\n".join(lines)))
+    assert offline.ingest("a") == ""
+    days = [date(2025, 3, 4), date(2025, 3, 14)]
+    assert offline.columns() == dict.fromkeys(columns, days) | {"settled": [days[0], None]}
+    offline.refuse(offline.write("b.csv", "traded\n14/03/2025 09:30\n"), says=["time of day"])
 
 
 def test_json_strings_have_one_decimal_mark(offline):

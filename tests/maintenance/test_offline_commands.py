@@ -216,7 +216,7 @@ class OfflineCommandTests(unittest.TestCase):
             command = [BINARY, "ingest", "t", good, bad, "--root", broker.root]
             done = subprocess.run(command, capture_output=True, text=True, timeout=60)
             self.assertEqual(done.returncode, 4, done.stderr)
-            for part in ("nothing was loaded", f"row 2 of {bad}", "column id must be a 64-bit integer"):
+            for part in ("nothing was loaded", f"row 2 of {bad}", 'column "id" is not a number'):
                 self.assertIn(part, done.stderr)
             bad.write_text(bad.read_text().replace('"x"', "3"))
             call("ingest", "t", good, bad, "--skip-rows", "1", "--root", broker.root)

@@ -25,6 +25,7 @@ pub use error::ColumnarError;
 pub use field_ids::field_id;
 pub use import::batches::{BulkLoadRowBatch, IngestChunkError, SourceBatches};
 pub use import::convert::{cast_exact, find_nans, parse_integer};
+pub use import::date::text_to_date;
 pub use import::error::{InputFileError, abbreviate};
 pub use import::expanded_size::expanded_bytes;
 pub use import::message::PublishedArrowRows;

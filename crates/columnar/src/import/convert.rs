@@ -13,6 +13,7 @@ use arrow::datatypes::{
 };
 use streamcast_proto::{BinaryTextEncoding, ColumnDataType, parse_decimal};
 
+use super::date::to_dates;
 use super::number_cell::PlainNumber;
 use super::number_text::{DOUBLE_DIGITS, check_f32, parse_float};
 use super::options::IngestOptions;
@@ -102,7 +103,7 @@ impl ColumnConverter {
                 let micros = micros.as_primitive::<Int64Type>().reinterpret_cast::<TimestampMicrosecondType>();
                 Ok(Arc::new(micros.with_data_type(field.data_type().clone())))
             }
-            (_, ColumnDataType::Date) => super::date::to_dates(&array),
+            (_, ColumnDataType::Date) => to_dates(&array, spelling, &self.options),
             (DataType::Timestamp(unit, _), _) if is_number => Err(format!(
                 "has no time unit, but the file has timestamps in {}; declare it as {:?} or \"date-time\"",
                 unit_name(epoch_unit(*unit)),

@@ -2,7 +2,7 @@
 
 pub(crate) mod batches;
 pub(crate) mod convert;
-mod date;
+pub(crate) mod date;
 pub(crate) mod error;
 pub(crate) mod expanded_size;
 pub(crate) mod message;

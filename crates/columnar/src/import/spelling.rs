@@ -155,7 +155,9 @@ impl Spelling {
             (DayOrder::Ambiguous { .. }, Some(false)) => text.swapped(),
             // No country writes the month first with dots.
             (DayOrder::Ambiguous { has_dots: false }, None) => {
-                return Err("may have the day or the month first; pass --time-format, such as '%d/%m/%Y %H:%M'");
+                return Err(
+                    "may have the day or the month first; pass --time-format, such as %d/%m/%Y or '%m/%d/%Y %H:%M'",
+                );
             }
             _ => Some(text.time),
         };
@@ -187,10 +189,10 @@ pub struct SpellingSurvey {
 impl SpellingSurvey {
     /// Starts a survey. See [`Spelling::new`] for `has_semicolons`.
     pub fn new(schema: &Schema, options: &IngestOptions, has_semicolons: bool) -> Self {
-        use ColumnDataType::{Decimal, EpochTime, Float32, Float64, Int32, Int64, Timestamp};
+        use ColumnDataType::{Date, Decimal, EpochTime, Float32, Float64, Int32, Int64, Timestamp};
         let readings = schema.columns().iter().map(|column| match column.kind {
             Int32 | Int64 | Float32 | Float64 | Decimal { .. } => Reading::Number,
-            Timestamp | EpochTime(_) => Reading::Time,
+            Date | Timestamp | EpochTime(_) => Reading::Time,
             _ => Reading::Other,
         });
         let spellings = schema.columns().iter().map(|column| Spelling {

@@ -302,6 +302,7 @@ impl InferredType {
             {
                 InferredKind::Declared(decimal(*precision, i64::from(*scale)))
             }
+            DataType::Date32 | DataType::Date64 => declared("string", "date"),
             DataType::Timestamp(unit, _) => {
                 let mut nanos = array.as_primitive_opt::<TimestampNanosecondType>().into_iter().flatten().flatten();
                 InferredKind::Time { needs_nanos: *unit == TimeUnit::Nanosecond && nanos.any(|it| it % 1000 != 0) }
@@ -340,7 +341,7 @@ impl InferredType {
                 _ => return Err(MIXED_TYPES.to_owned()),
             },
             DataType::Union(..) => return Err("is a union, which no column type can hold".to_owned()),
-            // Dates, times of day and durations have no column type, and load as ISO 8601 text.
+            // Times of day and durations have no column type, and load as ISO 8601 text.
             _ => InferredKind::Text,
         };
         self.kind.merge(kind)
@@ -362,7 +363,8 @@ impl InferredType {
                 json!({"type": "string"})
             }
             TextType::Time { needs_nanos } => time_schema(needs_nanos),
-            TextType::Date | TextType::Missing | TextType::Text => json!({"type": "string"}),
+            TextType::Date => json!({"type": "string", "format": "date"}),
+            TextType::Missing | TextType::Text => json!({"type": "string"}),
         })
     }
 

@@ -7,9 +7,10 @@ use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use streamcast_columnar::{
     IngestOptions, Spelling, SpellingSurvey, TimeConverter, abbreviate, is_missing_word, parse_float, parse_integer,
+    text_to_date,
 };
 use streamcast_proto::json::{self, push_i64, push_plain_string, push_string};
-use streamcast_proto::{Column, ColumnDataType, Schema, write_timestamp};
+use streamcast_proto::{Column, ColumnDataType, Schema, write_date, write_timestamp};
 
 use super::column_names::match_columns;
 
@@ -138,6 +139,12 @@ impl JsonValueConverter<'_> {
                 } else {
                     push_i64(self.out, value);
                 }
+            }
+            Some(ColumnDataType::Date) if is_number || string.is_some() => {
+                let days = text_to_date(string.as_deref().unwrap_or(text), self.spelling, self.options)?;
+                self.out.push(b'"');
+                write_date(self.out, days);
+                self.out.push(b'"');
             }
             Some(ColumnDataType::Struct(fields)) if let Some(members) = members() => {
                 let field = |key: &str| fields.as_slice().iter().find(|field| field.name == key);
