@@ -96,8 +96,8 @@ def test_text_types_are_inferred_from_all_rows(offline):
         "boolean": ("True", "false"),
         "date-time": ("2021-01-08 00:00:00+00:00", "2021-01-08T00:00:00.123456Z"),
         "epoch-ns": ("2021-01-08 00:00:00+00:00", "2021-01-08T00:00:00.123456789Z"),
-        "decimal(38,0)": ("1", "18446744073709551615"),
-        "decimal(38,9)": ("0.5", "9007199254740993"),
+        "decimal(24,0)": ("1", "18446744073709551615"),
+        "decimal(29,9)": ("0.5", "9007199254740993"),
         "decimal(38,22)": ("1", "1.000000000000000001"),
         "string": ("7", "007"),
     }
@@ -114,7 +114,7 @@ def test_text_types_are_inferred_from_all_rows(offline):
 def test_json_is_data_or_a_schema(offline):
     rows = [{"px": "0.50", "id": "12", "book": {"bids": [[1, 2.5]]}}, {"px": "10.125", "book": {"at": "2021-01-08T00:00:00Z"}, "n": 1}]
     file = offline.write("a.json", "".join(json.dumps(row) + "\n" for row in rows))
-    types = {"px": "decimal(38,9)", "id": "string", "book": "object", "n": "int64"}
+    types = {"px": "decimal(27,9)", "id": "string", "book": "object", "n": "int64"}
     assert offline.infer(file) == types
     assert offline.infer("-", given=b'{"type":"trade"}') == {"type": "string"}
     schema = offline.run("schema", "--source", file)[0]

@@ -11,8 +11,10 @@ pub(super) const DOUBLE_DIGITS: u8 = 15;
 const SPARE_SCALE: i64 = 4;
 const MIN_SCALE: i64 = 9;
 
-/// Integer digits beyond those of its file that an inferred decimal does not give up for spare fraction digits.
-const SPARE_INTEGER_DIGITS: i64 = 2;
+/// Integer digits that an inferred decimal has beyond those of its file, and in all. The first come before spare
+/// fraction digits.
+const SPARE_INTEGER_DIGITS: i64 = 4;
+const MIN_INTEGER_DIGITS: i64 = 18;
 
 /// The digits that one or more number literals need.
 #[derive(Debug, Clone, Copy)]
@@ -91,12 +93,15 @@ impl NumberText {
         }
     }
 
-    /// Returns the scale of a decimal column of the highest precision that holds the numbers, if there is one. Fractions
-    /// get room for more digits in later files.
-    pub fn decimal_scale(self) -> Option<i64> {
-        let max_scale = i64::from(MAX_DECIMAL_PRECISION) - self.integer_digits;
+    /// Returns the precision and scale of a decimal column that holds the numbers, if there is one. It has room for more
+    /// digits in later files, and usually leaves some precision for a migration to add.
+    pub fn decimal_type(self) -> Option<(u8, i64)> {
+        let max_precision = i64::from(MAX_DECIMAL_PRECISION);
+        let integer_digits = self.integer_digits + SPARE_INTEGER_DIGITS;
         let wanted = if self.is_integer { 0 } else { (self.scale + SPARE_SCALE).max(MIN_SCALE) };
-        (self.scale <= max_scale).then(|| wanted.min(max_scale - SPARE_INTEGER_DIGITS).max(self.scale))
+        let scale = wanted.min(max_precision - integer_digits).max(self.scale);
+        let precision = (integer_digits.max(MIN_INTEGER_DIGITS) + scale).min(max_precision);
+        (self.integer_digits + scale <= precision).then_some((precision as u8, scale))
     }
 }
 

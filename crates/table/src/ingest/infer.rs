@@ -117,13 +117,12 @@ pub fn column_type_schema(name: &str) -> Option<Value> {
     Schema::compile_new(&row, true).is_ok().then_some(spec)
 }
 
-/// Returns a decimal type of the highest precision, which leaves room for larger values in later rows.
-fn widest_decimal(number: NumberText) -> Option<Value> {
-    number.decimal_scale().map(|scale| decimal(MAX_DECIMAL_PRECISION, scale))
+fn decimal_for(number: NumberText) -> Option<Value> {
+    number.decimal_type().map(|(precision, scale)| decimal(precision, scale))
 }
 
 fn number_schema(number: NumberText) -> Value {
-    match widest_decimal(number) {
+    match decimal_for(number) {
         _ if number.fits_i64 => json!({"type": "integer"}),
         Some(decimal) if !number.fits_f64 => decimal,
         _ => json!({"type": "number"}),
@@ -352,7 +351,7 @@ impl InferredType {
         Ok(match texts.choose(path, self.is_csv, options)? {
             TextType::Boolean => json!({"type": "boolean"}),
             TextType::Number(number) if self.is_csv && (number.fits_i64 || number.fits_f64) => number_schema(number),
-            TextType::Number(number) if let Some(decimal) = widest_decimal(number) => {
+            TextType::Number(number) if let Some(decimal) = decimal_for(number) => {
                 if !self.is_csv {
                     options.warnings.add(path, "has numbers in strings, and was declared as a decimal");
                 }
