@@ -74,7 +74,8 @@ pub use iceberg_table::{
 };
 pub use ingest::check_row_sizes;
 pub use ingest::{
-    BulkLoadFileReader, BulkLoadPrefetcher, IngestError, IngestWriter, InputFile, infer_schema, infer_text_schema,
+    BulkLoadFileReader, BulkLoadPrefetcher, IngestError, IngestWriter, InputFile, column_type_schema, infer_schema,
+    infer_text_schema,
 };
 pub use metadata::field_ids::{stored_field_ids, system_schema_of_table};
 pub use metadata::holes::OffsetHolesFile;

@@ -190,7 +190,8 @@ impl TestJournal {
         key: Option<&IdempotencyKey>,
         now_us: i64,
     ) -> Result<RowErasureOutcome, JournalError> {
-        match self.apply(Command::Erase { stream, offsets: offsets.to_vec(), idempotency_key: key.cloned(), now_us })? {
+        let (offsets, idempotency_key) = (offsets.to_vec(), key.cloned());
+        match self.apply(Command::Erase { stream, offsets, idempotency_key, now_us, replacements: Vec::new() })? {
             CommandOutcome::Erasure(outcome) => Ok(outcome),
             other => panic!("{other:?}"),
         }

@@ -94,7 +94,7 @@ fn a_stream_is_loaded_migrated_retired_and_revived() {
     let file = dir.path().join("rows.ndjson");
     let mut root = open(&path);
     let loaded = load(&mut root, &file, 1..11).expect("loaded");
-    assert_eq!((loaded.start, loaded.end, loaded.source), (1, 11, 1));
+    assert_eq!(loaded, 1..11);
     let same = root.migrate("r", &first_schema(), None).expect("nothing to do");
     assert!(!same.changed);
     let migrated = root.migrate("r", &second_schema(), None).expect("migrated");
@@ -107,8 +107,7 @@ fn a_stream_is_loaded_migrated_retired_and_revived() {
     assert_eq!((retirement.end_offset, root.retire("r").expect("still").at), (14, retirement.at));
     assert!(matches!(root.migrate("r", &first_schema(), None), Err(LifecycleError::Retired { .. })));
     assert!(!root.migrate("r", &second_schema(), None).expect("already has this schema").changed);
-    let refused = load(&mut root, &file, 14..15).expect_err("retired");
-    assert!(refused.loaded.is_none());
+    assert!(matches!(load(&mut root, &file, 14..15), Err(LifecycleError::Retired { .. })));
     for evict in [false, true] {
         assert!(matches!(root.flush("r", evict), Err(LifecycleError::NothingToFlush { .. })));
     }

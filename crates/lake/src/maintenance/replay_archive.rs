@@ -302,12 +302,7 @@ impl ParquetReplayReader {
 
     /// Divides the offsets of the first file that reaches `from` into those that have no row in `window`, and the run after
     /// them that may have some. Either can be empty. Returns `None` if there is no such file.
-    fn plan_window(
-        &self,
-        stream: u32,
-        from: i64,
-        window: &EventTimeWindow,
-    ) -> Result<Option<(Range<i64>, Range<i64>)>, String> {
+    fn plan_window(&self, stream: u32, from: i64, window: &EventTimeWindow) -> Result<Option<[Range<i64>; 2]>, String> {
         let Some((state, source)) = self.locate_file(stream, from)? else { return Ok(None) };
         let Ok(file) = source.file() else { return Ok(None) };
         let layout = match &source {
@@ -324,7 +319,7 @@ impl ParquetReplayReader {
             // Reading the rows finds the successor of a replaced file, or reports the error.
             Err(_) => first..file.end,
         };
-        Ok(Some((first..run.start, run)))
+        Ok(Some([first..run.start, run]))
     }
 
     fn open(
@@ -414,7 +409,7 @@ impl RowArchive for ParquetReplayReader {
             }
             let mut run_end = i64::MAX;
             if let Some(window) = visit.time_window() {
-                let Some((skipped, run)) = self.plan_window(stream, from, window)? else { return Ok(()) };
+                let Some([skipped, run]) = self.plan_window(stream, from, window)? else { return Ok(()) };
                 if !skipped.is_empty() {
                     if skipped.start >= until || !visit.skip(skipped.start..skipped.end.min(until)) {
                         return Ok(());
