@@ -53,8 +53,8 @@ class TimeAndDecimalTests(ApiCase):
         await self.offline("flush", "t", "--evict")
         self.assertEqual(await self.replayed(), STORED)
         path = self.broker.home / "v2.json"
-        path.write_text(json.dumps(record(**TRADES["properties"] | {"d9": decimal(9, 3)})))
-        with self.assertRaisesRegex(AssertionError, r"decimal\(9,2\).*decimal\(9,3\)"):
+        path.write_text(json.dumps(record(**TRADES["properties"] | {"d9": decimal(9, 1)})))
+        with self.assertRaisesRegex(AssertionError, r"decimal\(9,2\).*decimal\(9,1\)"):
             self.broker.tool("migrate", "t", "--schema", path)
         path.write_text(json.dumps(TRADES | {"required": ["fills"]}))
         await self.offline("migrate", "t", "--schema", path)

@@ -83,9 +83,29 @@ class WideningTests(ColumnCase):
             found = await sc.Stream.scan(greeting["metadata_hint"], filters=filters).read_all()
             self.assertEqual([(row["size"], row["rate"]) for row in found.to_pylist()], rows)
 
+    async def test_a_decimal_trades_digits_for_scale_only_if_its_values_fit(self):
+        def columns(low: int, high: int) -> dict:
+            return record(low=decimal(38, low), high=decimal(38, high))
+
+        row = {"low": "-" + "9" * 28, "high": "1" + "0" * 28}
+        self.api.create("t", schema=columns(8, 8))
+        self.api.insert("t", [row])
+        for _ in "journal", "table":
+            with self.assertRaisesRegex(AssertionError, "high.* cannot become"):
+                self.migrate("t", columns(8, 10))
+        self.migrate("t", columns(9, 9))
+        self.migrate("t", columns(10, 9))
+        with self.assertRaisesRegex(AssertionError, "low.* cannot become"):
+            self.migrate("t", columns(11, 9))
+        self.api.insert("t", [{"low": "0.0000000001", "high": "0"}])
+        expected = [[row["low"] + "." + "0" * 10, row["high"] + "." + "0" * 9], ["0.0000000001", "0." + "0" * 9]]
+        self.assertEqual([list(entry.values()) for entry in self.entries("t")], expected)
+        self.assertEqual(self.sql("SELECT low, high FROM t ORDER BY 1"), expected)
+        self.assertEqual(self.sql("SELECT litelink_offset FROM t WHERE low < -1"), [[1]])
+
     async def test_a_type_that_does_not_hold_every_value_is_refused(self):
         changes = [
-            (LONG, INT), (DOUBLE, FLOAT), (LONG, DOUBLE), (decimal(9, 2), decimal(9, 3)), (decimal(9, 2), decimal(20, 1)),
+            (LONG, INT), (DOUBLE, FLOAT), (LONG, DOUBLE), (decimal(9, 2), decimal(8, 3)), (decimal(9, 2), decimal(20, 1)),
             ({"type": "string"}, DATE), (DATE, {"type": "string"}), (fills(size=nullable(LONG)), fills(size=LONG)),
         ]
         self.api.create("t", schema=record(**{f"c{index}": old for index, (old, _) in enumerate(changes)}))

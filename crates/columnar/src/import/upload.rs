@@ -81,8 +81,10 @@ impl BulkLoadRowBatch {
             if batch.num_rows() / 8 > stream.len() { Err("it has too many rows".to_owned()) } else { Ok(batch) }
         };
         let batch = catch_decode_panic(decode).map_err(IngestChunkError::Unreadable)?;
-        let source = SourceBatches { schema: batch.schema(), batches: Box::new(std::iter::empty()), is_csv: false };
-        let validator = BatchValidator::new(layout, &source, &IngestOptions::default());
+        let batches = Box::new(std::iter::empty());
+        let source = SourceBatches { schema: batch.schema(), batches, is_csv: false, has_semicolons: false };
+        // The sender has judged epoch numbers by its own options.
+        let validator = BatchValidator::new(layout, &source, &IngestOptions { any_epoch: true, ..Default::default() });
         validator.map_err(IngestChunkError::unreadable)?.validate(&batch)
     }
 }

@@ -191,7 +191,7 @@ impl TestJournal {
         now_us: i64,
     ) -> Result<RowErasureOutcome, JournalError> {
         let (offsets, idempotency_key) = (offsets.to_vec(), key.cloned());
-        match self.apply(Command::Erase { stream, offsets, idempotency_key, now_us, replacements: Vec::new() })? {
+        match self.apply(Command::Erase { stream, offsets, idempotency_key, now_us, replacements: None })? {
             CommandOutcome::Erasure(outcome) => Ok(outcome),
             other => panic!("{other:?}"),
         }

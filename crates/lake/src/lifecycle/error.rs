@@ -97,8 +97,8 @@ pub enum LifecycleError {
     #[diagnostic(
         code(column_type_change),
         help(
-            "A type can only widen: int32 to int64, float to double, or a decimal to one with at least as many digits \
-              on each side of the point. Otherwise use another column name."
+            "A type can only widen: int32 to int64, float to double, or a decimal to more digits or a greater scale \
+              that its stored values fit. Otherwise use another column name."
         )
     )]
     TypeChange {

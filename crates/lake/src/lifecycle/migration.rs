@@ -9,6 +9,7 @@ use streamcast_table::{IcebergTable, StreamMetadata};
 
 use super::context::StreamLifecycleDependencies;
 use super::error::LifecycleError;
+use super::stored_values::check_stored_values;
 use super::{finish_log, migration_plan, reconciliation};
 use crate::TableLocations as _;
 use crate::metadata::{MetadataCopyWriteOrder, MetadataStore};
@@ -66,6 +67,7 @@ pub async fn migrate_stream(
     };
     let live = current.metadata.live_log.clone();
     let finished = finish_log::finish_live_log(context, &record, &current.metadata).await?;
+    check_stored_values(context.storage.store, &current.metadata, schema).await?;
     let manifest = finish_log::manifest_with(&metadata_store, &current, finished.statistics.clone()).await?;
     let mut next = plan.live_log;
     next.start_offset = finished.end;

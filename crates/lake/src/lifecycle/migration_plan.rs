@@ -60,8 +60,8 @@ pub(crate) fn plan_migration(
     Ok(Some(MigrationPlan { live_log }))
 }
 
-/// Rejects a column whose type does not hold every value of its type in an earlier log. Readers union the logs by
-/// case-insensitive column name.
+/// Rejects a column whose type is no widening of its type in an earlier log. Readers union the logs by case-insensitive
+/// column name. A decimal that loses digits before the point is left to `check_stored_values`.
 fn check_types(metadata: &StreamMetadata, requested: &Schema) -> Result<(), LifecycleError> {
     let stream = &metadata.stream;
     let invalid =
@@ -73,7 +73,9 @@ fn check_types(metadata: &StreamMetadata, requested: &Schema) -> Result<(), Life
             let Some(new) = requested.successor_of(&old.name) else { continue };
             // The column of a schemaless log holds whole rows, so it is not continued by a string of the same name.
             let is_widened = stored.is_any_object() == requested.is_any_object()
-                && (old.kind.widens_to(&new.kind) || old_with_dates.kind.widens_to(&new.kind));
+                && (old.kind.widens_to(&new.kind)
+                    || old_with_dates.kind.widens_to(&new.kind)
+                    || old.kind.unscaled_limit_in(&new.kind).is_some());
             if !is_widened {
                 return Err(LifecycleError::TypeChange {
                     stream: stream.clone(),

@@ -22,6 +22,7 @@ pub(crate) mod retention;
 pub(crate) mod retention_floor;
 pub(crate) mod retirement;
 pub(crate) mod statistics;
+mod stored_values;
 pub(crate) mod timestamp;
 
 pub use bulk_load::StagedLoad;

@@ -17,6 +17,27 @@ impl ColumnDataType {
         self.maps_to(wider, scalar_widens)
     }
 
+    /// For a decimal that gains more digits after the point than in all, returns the magnitude that its unscaled values
+    /// must stay below.
+    ///
+    /// ```
+    /// use streamcast_proto::ColumnDataType::Decimal;
+    ///
+    /// let cents = Decimal { precision: 5, scale: 2 };
+    /// assert_eq!(cents.unscaled_limit_in(&Decimal { precision: 5, scale: 3 }), Some(10_000));
+    /// assert_eq!(cents.unscaled_limit_in(&Decimal { precision: 6, scale: 3 }), None);
+    /// ```
+    #[must_use]
+    pub fn unscaled_limit_in(&self, finer: &Self) -> Option<u128> {
+        let (&Self::Decimal { precision, scale }, &Self::Decimal { precision: new_precision, scale: new_scale }) =
+            (self, finer)
+        else {
+            return None;
+        };
+        let is_finer = new_precision >= precision && new_scale >= scale && !self.widens_to(finer);
+        is_finer.then(|| 10u128.pow(u32::from(new_precision - new_scale + scale)))
+    }
+
     /// Returns whether Iceberg reads the files of this type as `wider`. Its specification ("Schema Evolution") promotes
     /// `int`, `float` and the precision of a decimal, but not the scale.
     #[must_use]
@@ -56,9 +77,12 @@ fn scalar_widens(from: &ColumnDataType, to: &ColumnDataType) -> bool {
     }
 }
 
-/// Like [`scalar_widens`], for types that a migration has accepted. It turns only strings that hold dates into dates.
+/// Like [`scalar_widens`], for types that a migration has accepted. It has checked the values that a type alone does not
+/// vouch for.
 fn scalar_was_widened(from: &ColumnDataType, to: &ColumnDataType) -> bool {
-    matches!((from, to), (ColumnDataType::String, ColumnDataType::Date)) || scalar_widens(from, to)
+    matches!((from, to), (ColumnDataType::String, ColumnDataType::Date))
+        || scalar_widens(from, to)
+        || from.unscaled_limit_in(to).is_some()
 }
 
 impl Schema {

@@ -327,9 +327,13 @@ impl StreamLifecycleController for StreamManager {
         target: &StreamDefinition,
     ) -> Result<(), ControlApiError> {
         let schema = Schema::compile(&target.schema_value(), true).map_err(|_| ControlApiError::InvalidDeclaration)?;
-        let outcome = check_migration(self.root(), name, &schema, changed_order(present, target))
-            .map_err(ServiceError::from)
-            .and_then(|()| check_stored_validator(&self.journal(), name, &schema));
+        let sort_by = changed_order(present, target);
+        let outcome = match self.local_metadata(name) {
+            Some(_) => self.data_root(name).pending_migration(name, &schema, sort_by).map(drop),
+            None => check_migration(self.root(), name, &schema, sort_by),
+        };
+        let outcome =
+            outcome.map_err(ServiceError::from).and_then(|()| check_stored_validator(&self.journal(), name, &schema));
         if let Err(error) = &outcome {
             tracing::warn!(stream = name, error = %error.coded(), help = error.help_text(), "migration rejected");
         }

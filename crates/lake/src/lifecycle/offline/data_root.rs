@@ -28,6 +28,7 @@ use crate::lifecycle::recovery::data_loss::{DataLossReport, plan_repair};
 use crate::lifecycle::recovery::restore::{RestoreOptions, RestoreOutcome, restore_stream};
 use crate::lifecycle::retention::{RetentionOutcome, preview_retention, run_retention, set_retention, update_metadata};
 use crate::lifecycle::retirement::{retire_stream, revive_stream};
+use crate::lifecycle::stored_values::check_stored_values;
 use crate::lifecycle::{migration_plan, reconciliation};
 use crate::maintenance::{MaintenanceRuntimeSettings, MaintenanceSettings, TableMaintenanceService};
 use crate::metadata::{
@@ -307,6 +308,7 @@ impl<J: JournalAccess> DataRoot<J> {
         let (record, metadata) = self.peek_stream(stream)?;
         if migration_plan::plan_migration(&metadata, schema, sort_by, record.end_offset)?.is_some() {
             TableLayout::for_new_log(schema)?;
+            self.lake.block_on(check_stored_values(self.lake.store(), &metadata, schema))?;
             return Ok(SchemaMigrationStatus::NewLog);
         }
         let is_complete = metadata.has_copy(&self.root) || self.read_metadata(stream)?.is_none();
