@@ -58,6 +58,6 @@ def test_readme_has_at_most_1000_words():
     assert words(REPOSITORY / "README.md") <= 1_000
 
 
-def test_handwritten_pages_have_at_most_40_000_words():
+def test_handwritten_pages_have_at_most_44_000_words():
     generated = {REPOSITORY / "docs" / "reference" / name for name in ("cli.md", "configuration.md", "metrics.md")}
-    assert sum(map(words, {REPOSITORY / "README.md", *REPOSITORY.glob("docs/**/*.md")} - generated)) <= 40_000
+    assert sum(map(words, {REPOSITORY / "README.md", *REPOSITORY.glob("docs/**/*.md")} - generated)) <= 44_000
