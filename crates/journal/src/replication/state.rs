@@ -85,7 +85,7 @@ pub(crate) fn advance_sequence(connection: &Connection, bodies: usize) -> rusqli
 
 /// Rewrites the replication state unchanged, because only a transaction that writes a row is logged.
 pub(crate) fn touch(connection: &Connection) -> rusqlite::Result<()> {
-    connection.execute("UPDATE replication SET sequence = sequence", []).map(drop)
+    connection.execute("UPDATE replication SET sequence = sequence WHERE one = 1", []).map(drop)
 }
 
 /// Stores `position` inside the caller's transaction, unless a later one is stored.

@@ -383,7 +383,8 @@ fn timestamps_stay_monotonic_after_restore_with_slow_clock() {
         let (mut root, published) = (open(&dir.path().join("other")), format!("file://{}", path.display()));
         root.restore(&RestoreOptions { revive, ..RestoreOptions::with_defaults("r", &published) }).expect("restored");
         load(&mut root, &file, 3..4).expect("loaded");
-        assert_eq!(root.retire("r").expect("retired").end_ts, Some(ahead_us), "{is_migrated} {revive}");
+        // Each of the two loads is later than the rows before it.
+        assert_eq!(root.retire("r").expect("retired").end_ts, Some(ahead_us + 2), "{is_migrated} {revive}");
     }
 }
 

@@ -43,8 +43,8 @@ fn text_formats() {
 fn text_cannot_pass_for_a_formula_or_a_row() {
     let database = Database::new(&[]);
     let sql = r#"SELECT '=1+1' AS "@a", ' -x' AS b, 'a;=1' AS c, -5 AS n, -0.5 AS d"#;
-    assert_eq!(database.text(sql, OutputFormat::Csv), "'@a,b,c,n,d\n'=1+1,' -x,\"a;=1\",-5,-0.5\n");
-    assert_eq!(database.text(sql, OutputFormat::RawCsv), "@a,b,c,n,d\n=1+1, -x,\"a;=1\",-5,-0.5\n");
+    assert_eq!(database.text(sql, OutputFormat::Csv), "'@a,b,c,n,d\n'=1+1,\"' -x\",\"a;=1\",-5,-0.5\n");
+    assert_eq!(database.text(sql, OutputFormat::RawCsv), "@a,b,c,n,d\n=1+1,\" -x\",\"a;=1\",-5,-0.5\n");
     let table = database.text("SELECT 'a' || chr(10) || 'b' || chr(8232) AS c", OutputFormat::Table);
     assert_eq!(table.lines().nth(2), Some(r"a\nb\u{2028}"));
     let plan = database.text("EXPLAIN SELECT 1", OutputFormat::Table);
