@@ -33,8 +33,8 @@ class FileLayout(AsyncCase):
         return broker
 
     def ingest(self, broker: LakeBroker, rows: pa.Table) -> None:
-        pq.write_table(rows, broker.home / "rows.parquet", "--again")
-        self.run_command(broker, "ingest", "s", broker.home / "rows.parquet")
+        pq.write_table(rows, broker.home / "rows.parquet")
+        self.run_command(broker, "ingest", "s", broker.home / "rows.parquet", "--again")
 
     def table(self, broker: LakeBroker) -> StaticTable:
         self.run_command(broker, "maintain", "s")

@@ -66,7 +66,7 @@ def test_times_without_a_zone(loader):
     ]
     for file in files:
         assert "read as UTC" in loader.ingest(file)
-    assert loader.ingest(*files, "--timezone", "America/New_York") == ""
+    assert loader.ingest(*files, "--timezone", "America/New_York", "--again") == ""
     for hour in (datetime(2025, 3, 9, 2, 30), datetime(2025, 11, 2, 1, 30)):
         for file in (arrow_file(loader, "b.arrow", at=[hour]), loader.write("b.csv", f"at\n{hour}\n")):
             loader.refuse(file, "--timezone", "America/New_York", says=["skipped or repeated"])

@@ -174,7 +174,7 @@ def test_last_row_that_may_be_a_total_is_refused(offline):
     offline.create(name=STRING, v=INTEGER)
     offline.refuse(offline.write("a.csv", "name,v\nTotal,1\nShell,2\nTotal,3\n"), says=["--skip-lines 4", "--header-line 1"])
     offline.ingest("a.csv", "--skip-lines", "4")
-    offline.ingest("a.csv", "--header-line", "1", "--skip-lines", "2-3")
+    offline.ingest("a.csv", "--header-line", "1", "--skip-lines", "2-3", "--again")
     assert offline.columns() == {"name": ["Total", "Shell", "Total"], "v": [1, 2, 3]}
 
 

@@ -28,7 +28,7 @@ pub(super) fn translate(error: ServiceError) -> RequestError {
         | ServiceError::ReservedName { .. }
         | ServiceError::ForeignStream { .. } => (Invalid, "invalid_name"),
         ServiceError::Rejected(Rejected::ValidatorColumn { .. }) => (Invalid, "invalid_validator"),
-        ServiceError::Rejected(Rejected::NoEventTime(_)) => (Invalid, "invalid_time"),
+        ServiceError::Rejected(Rejected::NoEventTime(_)) => (Conflict, "no_event_time"),
         ServiceError::InvalidColumnRole { source, .. } => match source.setting() {
             "key" => (Invalid, "invalid_key"),
             "time" => (Invalid, "invalid_time"),
