@@ -184,7 +184,7 @@ impl UpstreamGroup {
     }
 
     /// Reads the first rows from `offset` on that are in `window`, over HTTP from the server with the index `server`.
-    /// Unlike a replay, that tells when no further row is stored.
+    /// Unlike a replay, the response reports when no further row is stored.
     pub(super) async fn read_window(
         &self,
         server: usize,

@@ -10,7 +10,7 @@ use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
 
 impl SubscriberSession {
     /// Moves the replay past the backfills that the subscriber skips, and ends its next page where one starts or ends.
-    /// Returns the backfill to which that page belongs, if a relay must be told.
+    /// Returns the backfill to which that page belongs, if a relay must be notified of it.
     pub(super) fn align_with_backfills(&mut self) -> Option<Range<i64>> {
         let SubscriberPhase::Replay(replay) = &mut self.phase else { return None };
         if !self.skips_backfills && !self.wants_progress {

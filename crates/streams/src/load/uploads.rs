@@ -21,7 +21,7 @@ const MAX_UPLOADS: usize = 8;
 /// Time without a request after which an upload is discarded.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time without a request after which an upload gives way to a new one, if there are [`MAX_UPLOADS`].
+/// Idle time after which an upload is evicted for a new one, if there are [`MAX_UPLOADS`].
 const CONTENDED_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The running uploads, by id.

@@ -119,7 +119,7 @@ struct CsvReader {
     schema: SchemaRef,
     /// True if the only column is nullable or a string, since most writers emit its empty cell as a blank line.
     blank_line_is_row: bool,
-    /// Whether totals and notes are told apart from rows.
+    /// Whether totals and notes are distinguished from rows.
     finds_footer: bool,
     warnings: IngestWarnings,
     /// The number of rows and of each column's bytes in the previous batch, as an estimate for the next.

@@ -269,7 +269,7 @@ impl<'a> Head<'a> {
         Err(InputFileError::MissingHeader { line: abbreviate(&line) })
     }
 
-    /// Names each column by its labels in those levels that tell columns apart: `Close`, or `Close_ABC`.
+    /// Names each column by its labels in those levels that distinguish columns: `Close`, or `Close_ABC`.
     fn joined_levels(&self, levels: usize) -> Vec<String> {
         let varies = |level: &&HeadRecord| level.cells[1..].iter().collect::<HashSet<_>>().len() > 1;
         let mut kept: Vec<_> = self.records[..levels].iter().filter(varies).collect();

@@ -1,4 +1,4 @@
-//! Tells the notes in a zip archive, such as a README, from its data files.
+//! Distinguishes the notes in a zip archive, such as a README, from its data files.
 
 use std::collections::HashSet;
 

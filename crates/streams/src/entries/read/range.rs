@@ -83,7 +83,7 @@ impl StreamService {
                 params.start = None;
             }
         }
-        // One further row tells where the next page starts.
+        // One further row gives the start offset of the next page.
         let max_rows = if is_one_page { request.limit + 1 } else { usize::MAX };
         let range = RangeRequest {
             // The read itself resolves a cursor, so only the end is looked up for it.
