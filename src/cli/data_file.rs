@@ -1,10 +1,11 @@
-//! Options and helpers of the commands that read data files: `ingest`, `create --from` and `schema`.
+//! Options and helpers of the commands that read data files: `ingest`, `amend`, `create --from` and `schema`.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
 
 use serde_json::Value;
-use streamcast_columnar::{IngestEncoding, IngestFormat, IngestOptions, TimeFormat};
+use streamcast_columnar::{IngestEncoding, IngestFormat, IngestOptions, IngestTimeZone, TimeFormat};
+use streamcast_proto::EpochUnit;
 use streamcast_table::{InputFile, column_type_schema, infer_schema};
 
 use super::admin::check_new_schema;
@@ -41,6 +42,9 @@ pub(crate) struct DataFileArgs {
     /// strftime pattern of times in text, such as '%d/%m/%Y %H:%M', or `excel` for day counts; repeatable [default: detected]
     #[arg(long, value_name = "PATTERN")]
     time_format: Vec<TimeFormat>,
+    /// First of the hundred years that two-digit years stand for [default: 1970, and 60 to 69 are refused]
+    #[arg(long, value_name = "YEAR", value_parser = clap::value_parser!(u16).range(1000..9900))]
+    first_year: Option<u16>,
     /// Text that is null in every column; repeatable [default: the usual words, except in strings]
     #[arg(long, value_name = "WORD", allow_hyphen_values = true)]
     null: Vec<String>,
@@ -73,6 +77,7 @@ impl DataFileArgs {
             encoding: self.encoding,
             decimal_mark: self.decimal_mark,
             time_formats: self.time_format.clone(),
+            first_year: self.first_year,
             null_words: self.null.clone(),
             any_epoch: self.any_epoch,
             column_types: self.column_type.clone(),
@@ -87,6 +92,33 @@ impl DataFileArgs {
         check_new_schema(&document, input.name())?;
         print_warnings(&options);
         Ok(document)
+    }
+}
+
+/// Options for reading a data file into the columns of a stream.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ConversionArgs {
+    #[command(flatten)]
+    syntax: DataFileArgs,
+    /// Skip columns that the stream does not have
+    #[arg(long)]
+    ignore_extra_columns: bool,
+    /// Time zone of timestamps that have none, such as America/New_York [default: UTC, with a warning]
+    #[arg(long, value_name = "ZONE", allow_hyphen_values = true)]
+    timezone: Option<IngestTimeZone>,
+    /// Unit of plain numbers loaded into time columns: s, ms, us or ns [default: that of an epoch column]
+    #[arg(long, value_name = "UNIT", value_parser = parse_epoch_unit)]
+    epoch_unit: Option<EpochUnit>,
+}
+
+impl ConversionArgs {
+    pub(crate) fn options(&self) -> IngestOptions {
+        IngestOptions {
+            ignore_extra_columns: self.ignore_extra_columns,
+            time_zone: self.timezone,
+            epoch_unit: self.epoch_unit,
+            ..self.syntax.options()
+        }
     }
 }
 
@@ -106,6 +138,10 @@ fn parse_delimiter(text: &str) -> Result<u8, &'static str> {
         [byte] if !b"\"\r\n".contains(byte) => Ok(*byte),
         _ => Err("expected `tab` or one ASCII character other than a quote or a line break"),
     }
+}
+
+fn parse_epoch_unit(unit: &str) -> Result<EpochUnit, &'static str> {
+    EpochUnit::from_format_name(&format!("epoch-{unit}")).ok_or("expected s, ms, us or ns")
 }
 
 fn parse_lines(text: &str) -> Result<RangeInclusive<u64>, &'static str> {

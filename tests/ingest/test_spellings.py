@@ -170,6 +170,55 @@ def test_strings_become_decimals_with_room_unless_that_makes_two_equal(offline):
     assert offline.columns() == {"px": [Decimal("0.5"), Decimal("10.125"), Decimal("1e-8")], "v": ["1.1", "1.10", None]}
 
 
+@pytest.mark.parametrize("text, option, values", [
+    ("v\n25/03/14\n25/03/17\n", ["--time-format", "%y/%m/%d"], [date(2025, 3, 14), date(2025, 3, 17)]),
+    ("v\n14-03-25\n17-03-25\n", ["--time-format", "%d-%m-%y"], [date(2025, 3, 14), date(2025, 3, 17)]),
+    ("v\n12/31/69\n1/2/70\n1/2/25\n", ["--first-year", "1950"], [date(1969, 12, 31), date(1970, 1, 2), date(2025, 1, 2)]),
+    ("v\n110'165\n109'310\n", ["--decimal-mark", "."], [110165, 109310]),
+    ("d\tv\n14.03.2025\t58.590\n17.03.2025\t997\n", ["--decimal-mark", ","], [58590, 997]),
+    ("d\tv\n14.03.2025\t1,085\n17.03.2025\t1\n", ["--decimal-mark", ","], [1.085, 1]),
+    ("v\nND\nND\nND\n997\n58590\n", ["--null", "ND"], [None, None, None, 997, 58590]),
+    ("v\n#REF!\n#NUM!\n#NUM!\n997\n58590\n", ["--null", "#REF!", "--null", "#NUM!"], [None, None, None, 997, 58590]),
+    ('{"v":"9.5"}\n' * 9 + '{"v":"halted"}', ["--null", "halted"], [*[Decimal("9.5")] * 9, None]),
+    ("k,v,w\nBP,1,2\nTotal,55,\n", ["--header-line", "1"], [1, 55]),
+])  # fmt: skip
+def test_second_reading_is_settled_by_an_option(offline, text, option, values):
+    file = offline.write("a", text)
+    with pytest.raises(AssertionError, match=option[0]):
+        offline.run("create", "t", "--from", file)
+        offline.run("ingest", "t", file)
+    offline.run("create", "s", "--from", file, *option)
+    offline.ingest(file, *option)
+    assert offline.columns()["v"] == values
+
+
+def test_spellings_with_one_reading_need_no_option(offline):
+    columns = {
+        "short": (["14/03/25", "17/03/25"], [date(2025, 3, 14), date(2025, 3, 17)]),
+        "named": (["14 Sept 2025", "Sept 17, 2025"], [date(2025, 9, 14), date(2025, 9, 17)]),
+        "kdb": (["2025.03.04D09:30:00.000000000", "2025.03.14D16:00:00"], TIMES),
+        "swiss": (["110'165", "3'750"], [110165, 3750]),
+        "krona": (["58 590,50 kr", "997,00 kr"], [58590.5, 997]),
+        "account balance": (["$1,234.50", "$-"], [1234.5, 0]),
+        "volume": (["997K", "58M"], [997_000, 58_000_000]),
+    }
+    file = offline.write("a.csv", "\n".join(map(";".join, [columns, *zip(*(cells for cells, _ in columns.values()), strict=True)])))
+    offline.run("create", "s", "--from", file)
+    offline.ingest(file)
+    assert offline.columns() == {name: values for name, (_, values) in columns.items()}
+
+
+def test_minute_stamp_is_no_epoch_number(offline):
+    offline.create(v={"type": "integer", "format": "epoch-ms"})
+    offline.refuse(offline.write("a.csv", "v\n202503040930\n"), says=["1976", "--time-format"])
+    offline.ingest("a.csv", "--time-format", "%Y%m%d%H%M")
+    assert offline.columns() == {"v": [TIMES[0].timestamp() * 1000]}
+
+
+def test_rows_above_a_wider_line_are_no_title(offline):
+    assert "--header-line" in offline.run("schema", "--source", offline.write("a.csv", "k,v\nA,1\nB,2\nC,x,y\nD,4,z\n"), fails=True)[1]
+
+
 def test_last_row_that_may_be_a_total_is_refused(offline):
     offline.create(name=STRING, v=INTEGER)
     offline.refuse(offline.write("a.csv", "name,v\nTotal,1\nShell,2\nTotal,3\n"), says=["--skip-lines 4", "--header-line 1"])

@@ -57,7 +57,7 @@ class RowSize(AsyncTestCase):
             pa.parquet.write_table(pa.table({"s": ["a", ESCAPED]}), broker.home / "large.parquet")
             (broker.home / "large.csv").write_text(f"s\na\n{LONGEST}x\n")
             (broker.home / "large.ndjson").write_text(f'{{"s":"a"}}\n{{"s":"{LONGEST}x"}}\n')
-            (broker.home / "largest.csv", "--again").write_text(f"s\n{LONGEST}\n")
+            (broker.home / "largest.csv").write_text(f"s\n{LONGEST}\n")
             for is_online in True, False:
                 await (broker.ready() if is_online else broker.stop())
                 for name in "large.parquet", "large.csv", "large.ndjson":
@@ -65,6 +65,6 @@ class RowSize(AsyncTestCase):
                     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
                     self.assertNotEqual(done.returncode, 0)
                     self.assertIn("max_row_bytes", done.stderr)
-                broker.tool("ingest", "r", broker.home / "largest.csv")
+                broker.tool("ingest", "r", broker.home / "largest.csv", "--again")
             await broker.start()
             self.assertEqual([row["s"] for _, _, row in await broker.log_of("r")], [LONGEST] * 2)

@@ -3,8 +3,10 @@
 import threading
 
 import pytest
+from pyiceberg.table import StaticTable
 
 from loads.market import Market, trade
+from support.lake_broker import until
 
 
 @pytest.fixture
@@ -67,3 +69,24 @@ def test_a_query_sees_the_old_row_or_the_new_one(market):
     while thread.is_alive() or not counts:
         counts.add(market.call("call", "POST", "/v1/query", {"sql": "SELECT count(*) FROM s WHERE id = 2"}).json["rows"][0][0])
     assert (counts, set(answers), prices(market)[-1]) == ({1}, {200}, [2, 59])
+
+
+def test_the_command_converts_like_ingest(market):
+    (market.home / "fix.csv").write_text("at,symbol,id,price,note\n2025-03-04 10:00:00,ABC,1,10,x\n")
+    market.tool("amend", "s", "--offset", "1", "--with", "fix.csv", "--timezone", "America/New_York", "--ignore-extra-columns", "--yes")
+    assert market.sql("SELECT extract(hour FROM at) FROM s WHERE id = 1") == [[15]]
+
+
+def test_a_replacement_is_in_the_table_before_the_old_row_leaves():
+    with Market("flush_every_s = 3600") as market:
+        market.create()
+        market.send(trade(1), trade(2))
+        table = market.tool("flush", "s")["table"]
+        market.call("erase", "s", where={"id": 1}, replacements=[trade(1, price=10)])
+
+        def is_amended() -> bool:
+            rows = StaticTable.from_metadata(table).scan("id = 1").to_arrow()["price"].to_pylist()
+            assert rows
+            return rows == [10]
+
+        until(is_amended, "the table was not amended")

@@ -1,6 +1,7 @@
 """A file is in its stream wholly and once, or not at all."""
 
 import contextlib
+import gzip
 import itertools
 import json
 import random
@@ -8,6 +9,7 @@ import subprocess
 import threading
 import time
 import urllib.request
+import zipfile
 
 import pyarrow as pa
 import pytest
@@ -15,6 +17,7 @@ from pyiceberg.table import StaticTable
 from websockets.exceptions import ConnectionClosed
 
 from loads.market import Market, trade
+from support.lake_broker import until
 
 SMALL_FILES = "target_compact_bytes = 1024, flush_every_s = 3600"
 
@@ -172,6 +175,50 @@ def test_a_live_subscriber_that_falls_back_to_a_replay_still_skips_backfills():
             market.send(trade(60_000))
             live.connection.recv_messages.resume()
             assert live.ids(30_001) == [*range(30_000), 60_000]
+
+
+@pytest.mark.parametrize("start", [[], ["--snapshot", "latest"]])
+def test_a_subscriber_of_new_rows_skips_backfills_after_a_reconnect(start):
+    with Market() as market:
+        market.create("--key", "symbol", "--time", "at")
+        command = market.command("subscribe", "s", "--rows", "--limit", "2", *start)
+        with subprocess.Popen(command, cwd=market.home, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as subscriber:
+            until(lambda: market.metrics("s").get("streamcast_stream_subscribers") == 1, "the subscriber did not connect")
+            market.send(trade(1))
+            assert json.loads(subscriber.stdout.readline())["id"] == 1
+            # More rows than `max_replay`.
+            market.tool("ingest", "s", market.file("a.csv", (trade(number, month=2) for number in range(10, 110_000))))
+            market.kill()
+            market.start()
+            market.send(trade(2))
+            assert json.loads(subscriber.communicate(timeout=120)[0])["id"] == 2
+        with market.socket("?offset=1&backfills=false") as resumed:
+            assert resumed.ids(2) == [1, 2]
+        first = market.call("read", "s", backfills="false").json
+        rest = market.call("read", "s", backfills="false", after=first["cursor"]).json
+        assert first["cursor"] != first["head"] == rest["cursor"]
+        assert [entry["entry"]["id"] for entry in first["entries"] + rest["entries"]] == [1, 2]
+
+
+def test_a_file_is_recognised_in_an_archive_and_when_partly_loaded(market):
+    data = (market.home / market.file("a.csv", map(trade, range(3)))).read_bytes()
+    (market.home / "a.gz").write_bytes(gzip.compress(data))
+    with zipfile.ZipFile(market.home / "a.zip", "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr("a.csv", data)
+    assert [market.tool("ingest", "s", name)["rows"] for name in ("a.gz", "a.csv", "a.zip")] == [3, 0, 0]
+    market.file("b.csv", map(trade, range(3, 6)))
+    assert [market.tool("ingest", "s", "b.csv", "--skip-rows", 2)["rows"] for _ in range(2)] == [1, 0]
+    refused = market.run("ingest", "s", "b.csv")
+    assert refused.returncode != 0 and "another --skip-rows" in refused.stderr
+
+
+def test_a_date_is_an_event_time():
+    with Market() as market:
+        (market.home / "a.csv").write_text("day,symbol,id\n2025-03-05,A,1\n2025-03-03,A,2\n2025-03-04,A,3\n")
+        market.tool("create", "s", "--from", "a.csv", "--time", "day", "--key", "symbol")
+        market.tool("ingest", "s", "a.csv")
+        for query, expected in ({"snapshot": "latest"}, [1]), ({"since": "2025-03-04T00:00:00Z", "until": "2025-03-05T00:00:00Z"}, [3]):
+            assert [entry["entry"]["id"] for entry in market.call("read", "s", **query).json["entries"]] == expected
 
 
 def test_a_backfill_survives_thirty_kills():

@@ -39,7 +39,7 @@ class HungTableDirectoryTests(AsyncCase):
                 await broker.publish(3, 3)
                 wait_for_access()
                 await broker.publish(6, 3)
-                until(lambda: broker.metrics()["streamcast_stream_unpublished_rows"] == 6, "the unpublished rows were not counted")
+                until(lambda: broker.metrics().get("streamcast_stream_unpublished_rows") == 6, "the unpublished rows were not counted")
                 self.assertEqual(broker.metrics()["streamcast_stream_published_end_offset"], 4)
 
     async def test_blocked_deletions_do_not_block_stream_creation(self):

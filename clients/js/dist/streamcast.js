@@ -430,6 +430,8 @@ var Subscription = class {
       ...this.#nextOffset === void 0 ? { offset, since: timeParameter(since), last, snapshot } : { offset: this.#nextOffset },
       // By event time, `since` selects rows at any offset, so it applies beside one.
       ...this.greeting?.since !== void 0 && { since: pinnedTime(since, this.greeting.since) },
+      // A subscriber who asked only for new rows keeps that choice. Servers without event time refuse the parameter.
+      ...this.greeting?.time !== void 0 && (offset ?? since ?? last) === void 0 && { backfills: "false" },
       until: pinnedTime(until, this.greeting?.until),
       where: typeof where === "object" ? stringifyJson(where) : where,
       columns: columns?.join(),

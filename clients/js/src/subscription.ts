@@ -136,6 +136,8 @@ export class Subscription<Row = Record<string, unknown>> implements AsyncIterabl
       ...(this.#nextOffset === undefined ? { offset, since: timeParameter(since), last, snapshot } : { offset: this.#nextOffset }),
       // By event time, `since` selects rows at any offset, so it applies beside one.
       ...(this.greeting?.since !== undefined && { since: pinnedTime(since, this.greeting.since) }),
+      // A subscriber who asked only for new rows keeps that choice. Servers without event time refuse the parameter.
+      ...(this.greeting?.time !== undefined && (offset ?? since ?? last) === undefined && { backfills: "false" }),
       until: pinnedTime(until, this.greeting?.until),
       where: typeof where === "object" ? stringifyJson(where) : where,
       columns: columns?.join(),

@@ -100,6 +100,16 @@ test("a range by event time is kept across reconnects", async (t) => {
   assert.deepEqual(ids(await take(subscription)), [1, 3, 5, 7]);
 });
 
+test("a subscription to new rows resumes without backfills", async (t) => {
+  const broker = await Broker.start(t);
+  const subscription = broker.subscribe("timed");
+  await eventually(() => subscription.greeting);
+  broker.ingest("timed", { id: 1, at: new Date(0) });
+  broker.cut();
+  await broker.insert("timed", [{ id: 2, at: new Date().toISOString() }]);
+  assert.deepEqual(ids(await take(subscription, 1)), [2]);
+});
+
 test("an interrupted snapshot is delivered once, followed by live rows", async (t) => {
   const broker = await Broker.start(t);
   await broker.insert("t", range(1, 600).map((id) => ({ id, symbol: `s${id % 300}` })));

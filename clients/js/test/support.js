@@ -101,6 +101,10 @@ export class Broker {
     await publisher.close();
   }
 
+  ingest(name, row) {
+    execFileSync(BINARY, ["ingest", name, "-", "--root", "data", "--quiet"], { cwd: this.home, input: JSON.stringify(row) });
+  }
+
   /** The `id` of every row in the stream `t`. */
   async ids() {
     return ids(await take(this.subscribe("t", { offset: 0, until: "now" })));

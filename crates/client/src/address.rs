@@ -86,6 +86,8 @@ pub struct StreamAddress {
     pub range: RangeParams,
     /// Whether the stream is known to have an event-time column. `since` then selects rows, and applies beside an offset.
     pub has_event_time: bool,
+    /// Whether a read that continues at an offset leaves out backfills.
+    pub skips_backfills: bool,
     /// Value of the URL's `publisher=` parameter.
     pub publisher: Option<String>,
 }
@@ -166,6 +168,7 @@ impl StreamAddress {
             format: None,
             range: RangeParams::default(),
             has_event_time: false,
+            skips_backfills: false,
             publisher: None,
         };
         let mut range = Vec::new();
@@ -288,7 +291,11 @@ impl StreamAddress {
         let range = if offset.is_some() { self.continued_range() } else { self.range };
         let offset = offset.map(|offset| format!("offset={offset}"));
         let filter = filter.map(|filter| format!("where={}", percent_encode(filter)));
-        self.target([offset, filter, self.columns_parameter()].into_iter().chain(range.query().map(Some)))
+        self.target(
+            [offset, filter, self.columns_parameter(), self.backfills_parameter()]
+                .into_iter()
+                .chain(range.query().map(Some)),
+        )
     }
 
     /// Returns the range parameters that still apply when a read continues at an offset.
@@ -316,6 +323,11 @@ impl StreamAddress {
     /// Returns the `columns=` query parameter, if the address has one.
     pub(crate) fn columns_parameter(&self) -> Option<String> {
         self.columns.as_ref().map(|columns| format!("columns={}", percent_encode(columns)))
+    }
+
+    /// Returns the `backfills=` query parameter, if one is needed.
+    pub(crate) fn backfills_parameter(&self) -> Option<String> {
+        self.skips_backfills.then(|| "backfills=false".to_owned())
     }
 
     fn target(&self, added: impl IntoIterator<Item = Option<String>>) -> String {

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use streamcast_journal::ReplayFilter;
 use streamcast_proto::{
     BorrowedGreetingFrame, CompiledFilter, ConflationKey, ConflationQueryParams, OffsetQueryParam, ParsedRowFilter,
-    RangeStart, ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestTarget, RowProjection, Schema,
-    WebSocketCloseReason, WireFormat,
+    RangeStart, ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest, RequestTarget, RowProjection,
+    Schema, WebSocketCloseReason, WireFormat,
 };
 use streamcast_shards::{ConnId, LaggingSubscriber, MemoryUsageGuard, ShardCommand};
 use streamcast_sys::{WebSocketCloseCause, now_us};
@@ -204,9 +204,8 @@ impl PubSubSessionHandler {
         stream: Arc<ServedStream>,
         mut target: RequestTarget,
     ) -> Result<(), WebSocketCloseReason> {
-        let skips_backfills = target.offset.is_none()
-            && matches!(target.range.start, None | Some(RangeStart::Snapshot))
-            && !target.progress;
+        let has_start = target.offset.is_some() || !matches!(target.range.start, None | Some(RangeStart::Snapshot));
+        let skips_backfills = target.skips_backfills || !(has_start || target.progress);
         if let Some(position) = self.handover.position(id) {
             position.apply_to(&mut target);
         }
@@ -294,11 +293,13 @@ impl PubSubSessionHandler {
         let (Some(journal_id), Some(frontier)) = (stream.journal_id, hub.frontier) else {
             return self.close(engine, id, &WebSocketCloseReason::NotDurable);
         };
-        let request = ReplayStartRequest {
-            offset: stream.start_position(offset),
-            frontier,
-            max_replay: stream.settings.max_replay,
+        let offset = stream.start_position(offset);
+        let skipped = match offset {
+            ReplayStartPosition::At(start) if session.skips_backfills => stream.shared.backfills.count_from(start),
+            _ => 0,
         };
+        let max_replay = stream.settings.max_replay.map(|rows| rows.saturating_add(skipped));
+        let request = ReplayStartRequest { offset, frontier, max_replay };
         let inbox = self.context.inboxes[self.context.shard].clone();
         let reply =
             move |resolution| inbox.send(ShardCommand::App(SessionInboxMessage::Resolved { conn: id, resolution }), 0);

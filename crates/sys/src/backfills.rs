@@ -24,6 +24,14 @@ impl BackfillRanges {
         ranges.get(ranges.partition_point(|range| range.end <= offset)).cloned()
     }
 
+    /// Returns the number of their offsets from `offset` on.
+    #[must_use]
+    pub fn count_from(&self, offset: i64) -> u64 {
+        let ranges = self.0.load();
+        let later = &ranges[ranges.partition_point(|range| range.end <= offset)..];
+        later.iter().map(|range| range.end.abs_diff(range.start.max(offset))).sum()
+    }
+
     /// Whether the row at `offset` belongs to a backfill.
     #[must_use]
     pub fn contains(&self, offset: i64) -> bool {

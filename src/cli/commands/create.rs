@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 use streamcast_config::parse_duration_us;
-use streamcast_proto::{ColumnRolesUpdate, EventTimeColumn, Schema};
+use streamcast_proto::{ColumnDataType, ColumnRolesUpdate, EventTimeColumn, Schema};
 use streamcast_streams::{AdminRequest, CreateStreamArgs, CreatedStream};
 
 use crate::cli::admin::{AdminArgs, print_warnings, read_schema};
@@ -102,9 +102,10 @@ pub(crate) fn run(args: CreateStreamCommandArgs) -> CliResult {
     })
 }
 
-/// Returns the first column of `schema` that could hold event times, preferring one that is never null.
+/// Returns the first column of `schema` that could hold event times, preferring one with a time of day that is
+/// never null.
 fn first_time_column(schema: &Value) -> Option<String> {
     let schema = Schema::compile(schema, true).ok()?;
     let times = schema.columns().iter().filter(|column| EventTimeColumn::resolve(&column.name, Some(&schema)).is_ok());
-    times.min_by_key(|column| column.nullable).map(|column| column.name.clone())
+    times.min_by_key(|column| (column.kind == ColumnDataType::Date, column.nullable)).map(|column| column.name.clone())
 }

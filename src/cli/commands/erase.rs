@@ -13,7 +13,7 @@ use streamcast_streams::{
 use streamcast_table::{BulkLoadFileReader, InputFile};
 
 use crate::cli::admin::{AdminArgs, AdminCallError, AdminTarget, BrokerConnection, ConfirmArgs, report_admin_error};
-use crate::cli::data_file::{DataFileArgs, open_data_file, print_warnings};
+use crate::cli::data_file::{ConversionArgs, open_data_file, print_warnings};
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples;
@@ -37,8 +37,8 @@ pub(crate) struct EraseCommandArgs {
 
 /// Replace rows by corrected ones
 ///
-/// Erases the selected rows and appends their replacements in one transaction, so that no reader sees both or neither.
-/// The replacements get new offsets. Nothing is changed if no row is selected. This needs a running broker.
+/// Erases the selected rows and appends their replacements in one transaction. Other programs that read the Iceberg
+/// table can see both until the erased rows are purged. The replacements get new offsets. Nothing is changed if no row is selected. This needs a running broker.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&[r#"amend trades --where '{"trade_id":7}' --with corrected.ndjson"#]))]
 pub(crate) struct AmendCommandArgs {
@@ -48,7 +48,7 @@ pub(crate) struct AmendCommandArgs {
     #[arg(long, value_name = "FILE")]
     with: PathBuf,
     #[command(flatten)]
-    syntax: DataFileArgs,
+    conversion: ConversionArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -78,7 +78,7 @@ pub(crate) fn run(args: EraseCommandArgs) -> CliResult {
 
 /// Runs `amend` after asking for confirmation, and prints the numbers of erased and appended rows.
 pub(crate) fn run_amend(args: AmendCommandArgs) -> CliResult {
-    erase(args.erasure, Some((open_data_file(&args.with)?, args.syntax.options())))
+    erase(args.erasure, Some((open_data_file(&args.with)?, args.conversion.options())))
 }
 
 /// Reads the replacements of an amendment as JSON objects with the columns of `stream`.

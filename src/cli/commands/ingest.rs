@@ -9,8 +9,6 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use streamcast_columnar::{IngestOptions, IngestTimeZone};
-use streamcast_proto::EpochUnit;
 use streamcast_streams::{
     FileLoad, LoadFailure, LoadProgress, LoadReport, LoadTarget, LoadedRows, LocalLoadTarget, load_files,
 };
@@ -18,7 +16,7 @@ use streamcast_table::InputFile;
 
 use self::remote::RemoteLoadTarget;
 use crate::cli::admin::{AdminArgs, AdminCallError, AdminTarget};
-use crate::cli::data_file::{DataFileArgs, open_data_file, print_warnings};
+use crate::cli::data_file::{ConversionArgs, open_data_file, print_warnings};
 use crate::cli::data_root::ensure_data_root_exists;
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult};
@@ -43,16 +41,7 @@ pub(crate) struct IngestCommandArgs {
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
     #[command(flatten)]
-    syntax: DataFileArgs,
-    /// Skip columns that the stream does not have
-    #[arg(long)]
-    ignore_extra_columns: bool,
-    /// Time zone of timestamps that have none, such as America/New_York [default: UTC, with a warning]
-    #[arg(long, value_name = "ZONE", allow_hyphen_values = true)]
-    timezone: Option<IngestTimeZone>,
-    /// Unit of plain numbers loaded into time columns: s, ms, us or ns [default: that of an epoch column]
-    #[arg(long, value_name = "UNIT", value_parser = parse_epoch_unit)]
-    epoch_unit: Option<EpochUnit>,
+    conversion: ConversionArgs,
     /// Load files even if the stream already has them
     #[arg(long)]
     again: bool,
@@ -72,20 +61,11 @@ pub(crate) struct IngestCommandArgs {
     admin: AdminArgs,
 }
 
-fn parse_epoch_unit(unit: &str) -> Result<EpochUnit, &'static str> {
-    EpochUnit::from_format_name(&format!("epoch-{unit}")).ok_or("expected s, ms, us or ns")
-}
-
 /// Runs `ingest`.
 pub(crate) fn run(args: IngestCommandArgs) -> CliResult {
     let target = args.admin.target()?;
     let sources = args.files.iter().map(|path| open_data_file(path)).collect::<CliResult<Vec<_>>>()?;
-    let options = IngestOptions {
-        ignore_extra_columns: args.ignore_extra_columns,
-        time_zone: args.timezone,
-        epoch_unit: args.epoch_unit,
-        ..args.syntax.options()
-    };
+    let options = args.conversion.options();
     let load = FileLoad {
         stream: args.name.as_str().into(),
         files: &sources,

@@ -68,11 +68,12 @@ impl HttpRowPageReader {
         (offset, end): (u64, u64),
         filter: Option<&str>,
     ) -> Result<Self, ClientError> {
-        let columns = address.columns_parameter().map(|columns| format!("&{columns}")).unwrap_or_default();
-        let range: String = address.continued_range().query().map(|parameter| format!("&{parameter}")).collect();
+        let selection = [address.columns_parameter(), address.backfills_parameter()].into_iter().flatten();
+        let parameters: String =
+            selection.chain(address.continued_range().query()).map(|it| format!("&{it}")).collect();
         Ok(Self {
             control: ControlApiClient::for_address(address.clone(), trust)?,
-            target: StreamAddress::page_target(id, filter) + &columns + &range,
+            target: StreamAddress::page_target(id, filter) + &parameters,
             fetch: None,
             rows: VecDeque::new(),
             next: Some(format!("offset={offset}")),

@@ -364,6 +364,10 @@ impl ResumingSubscriber {
         if !self.has_connected {
             address.has_event_time = greeting.time.is_some();
         }
+        // A subscriber who asked only for new rows keeps that choice. Servers without event time refuse the parameter.
+        let has_start =
+            self.options.offset.is_some() || !matches!(address.range.start, None | Some(RangeStart::Snapshot));
+        address.skips_backfills |= !has_start && greeting.time.is_some();
         let range = &mut address.range;
         range.until = range.until.map(|until| greeting.until.map_or(until, |until_us| until.pinned(until_us)));
         if let Some(since) = range.since().filter(|_| address.has_event_time) {

@@ -78,6 +78,6 @@ pub struct SourceBatches {
     pub batches: Box<dyn Iterator<Item = Result<RecordBatch, IngestChunkError>> + Send>,
     /// Whether the columns are CSV cells rather than typed values.
     pub is_csv: bool,
-    /// Whether semicolons separate the cells. See [`Spelling::new`](crate::Spelling::new).
-    pub has_semicolons: bool,
+    /// The character between the cells, if there are several. See [`Spelling::new`](crate::Spelling::new).
+    pub delimiter: Option<u8>,
 }

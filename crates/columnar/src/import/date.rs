@@ -43,7 +43,7 @@ pub(super) fn to_dates(array: &ArrayRef, spelling: Spelling, options: &IngestOpt
 pub fn text_to_date(text: &str, spelling: Spelling, options: &IngestOptions) -> Result<i32, String> {
     let parsed = TimeText::parse(text, &options.time_formats);
     let parsed = parsed.ok_or("is not a date in a known format; see --time-format and --null")?;
-    let time = spelling.read_time(&parsed)?;
+    let time = spelling.read_time(&parsed, options)?;
     if time.time() != NaiveTime::MIN || !matches!(parsed.zone, TextZone::Absent) {
         return Err(HAS_CLOCK.to_owned());
     }

@@ -74,7 +74,7 @@ fn decode_rows(message: &[u8], layout: &TableLayout) -> Result<PublishedArrowRow
     let reader = StreamReader::try_new(message, None).map_err(bad_frame)?;
     let schema = reader.schema();
     let first_seq = sequence_number(&schema)?;
-    let source = SourceBatches { schema, batches: Box::new(std::iter::empty()), is_csv: false, has_semicolons: false };
+    let source = SourceBatches { schema, batches: Box::new(std::iter::empty()), is_csv: false, delimiter: None };
     // As in JSON frames, an integer in an epoch column is in the column's unit.
     let options = IngestOptions { any_epoch: true, ..IngestOptions::default() };
     let validator = BatchValidator::new(layout, &source, &options)

@@ -1,10 +1,10 @@
 //! Parses numbers as people and spreadsheets write them: `-1234.5`, `1.234,50 €`, `(1,234.50)` or `85.12K`.
 
 /// Marks that may stand before or after a number, and do not change its value.
-const UNITS: [&str; 37] = [
+const UNITS: [&str; 42] = [
     "$", "€", "£", "¥", "₹", "₩", "₽", "₺", "₿", "%", "US$", "A$", "C$", "HK$", "R$", "USDT", "USDC", "USD", "EUR",
     "GBP", "JPY", "CHF", "CAD", "AUD", "NZD", "CNY", "HKD", "SGD", "INR", "SEK", "NOK", "DKK", "PLN", "CZK", "BRL",
-    "BTC", "ETH",
+    "BTC", "ETH", "kr.", "kr", "zł", "Kč", "Ft",
 ];
 
 const MINUS_SIGNS: [char; 3] = ['-', '\u{2212}', '\u{2013}'];
@@ -92,11 +92,15 @@ pub struct NumberCell<'a> {
 impl<'a> NumberCell<'a> {
     /// Returns `None` unless `text` is a number with a decimal point or with a decimal comma.
     pub fn parse(text: &'a str) -> Option<Self> {
-        if !text.bytes().any(|byte| byte.is_ascii_digit()) {
+        let mut rest = text.trim();
+        if !text.bytes().any(|byte| byte.is_ascii_digit() || byte == b'-') {
             return None;
         }
-        let mut rest = text.trim();
         let mut unit = take_unit(&mut rest);
+        // Accounting formats write zero as a dash.
+        if unit.is_some() && rest == "-" {
+            rest = "0";
+        }
         let sign = take_sign(&mut rest);
         if unit.is_none() {
             unit = take_unit(&mut rest);
@@ -126,6 +130,13 @@ impl<'a> NumberCell<'a> {
             [.., last] if last.is_ascii_alphabetic() => true,
             bytes => bytes.len() >= 6 && bytes.iter().all(u8::is_ascii_alphanumeric),
         }
+    }
+
+    /// For a number with an apostrophe, returns whether it could be a bond price in 32nds, such as `110'165`.
+    pub fn may_count_32nds(&self) -> Option<bool> {
+        let (points, ticks) = self.digits.split_once('\'')?;
+        let is_below = |text: &str, limit| text.parse::<u16>().is_ok_and(|number| number < limit);
+        Some(self.unit.is_none() && !is_below(points, 50) && is_below(points, 200) && is_below(ticks, 320))
     }
 
     /// Replaces `out` with the number as a JSON literal. `decimal_mark` must not contradict [`Self::mark`].

@@ -46,6 +46,8 @@ pub struct IngestOptions {
     pub decimal_mark: Option<char>,
     /// Formats of times in text, which are tried before the usual spellings.
     pub time_formats: Vec<TimeFormat>,
+    /// First of the hundred years that two-digit years stand for. `None` means 1970, and refuses 60 to 69.
+    pub first_year: Option<u16>,
     /// Text that is null in every column, including strings.
     pub null_words: Vec<String>,
     /// Names and types of columns that inference does not choose. A type is `string`, `boolean` or a schema's `format`.

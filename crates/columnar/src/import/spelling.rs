@@ -3,13 +3,15 @@
 //! `1,500` and `03/04/2025` have two readings each. The first value of the column that has only one decides, or else
 //! the other columns do, if they agree. A value that contradicts the decision is refused.
 
+use std::ops::RangeInclusive;
+
 use arrow::array::StringArray;
-use chrono::NaiveDateTime;
+use chrono::{Datelike as _, NaiveDateTime};
 use streamcast_proto::{ColumnDataType, Schema};
 
 use super::number_cell::{MarkEvidence, NumberCell, PlainNumber};
 use super::options::IngestOptions;
-use super::time_text::{DayOrder, TimeText};
+use super::time_text::{DayOrder, TimeText, short_date_fields};
 
 /// Words for a missing value, in any case.
 const MISSING_WORDS: [&str; 18] = [
@@ -43,13 +45,54 @@ pub struct Spelling {
     has_integers: bool,
     has_ambiguous_number: bool,
     has_ambiguous_date: bool,
+    /// Whether the file's delimiter leaves room for decimal commas.
+    allows_decimal_comma: bool,
+    /// Whether the column has dates such as `14.03.2025`, which mostly come with decimal commas.
+    has_dotted_date: bool,
+    /// Whether every number with an apostrophe could be a bond price in 32nds, such as `110'165`.
+    may_count_32nds: bool,
+    short_dates: ShortDates,
 }
 
+/// The evidence that dates such as `25/03/14` start with the year: from row to row, their last field changes more often
+/// than their first.
+#[derive(Debug, Clone, Copy, Default)]
+struct ShortDates {
+    previous: Option<[u8; 3]>,
+    lead_of_last_field: i64,
+    /// Whether some date is invalid with the year first.
+    is_refuted: bool,
+}
+
+impl ShortDates {
+    fn observe(&mut self, fields: [u8; 3]) {
+        self.is_refuted |= !(1..=12).contains(&fields[1]) || !(1..=31).contains(&fields[2]);
+        self.lead_of_last_field += match self.previous.replace(fields) {
+            Some([first, ..]) if first != fields[0] => -1,
+            Some([_, month, last]) => i64::from(month == fields[1] && last != fields[2]),
+            None => 0,
+        };
+    }
+
+    fn may_start_with_year(self) -> bool {
+        self.lead_of_last_field > 0 && !self.is_refuted
+    }
+}
+
+/// Two-digit years that are about as likely in either century.
+const DOUBTFUL_YEARS: RangeInclusive<i32> = 2060..=2069;
+
 impl Spelling {
-    /// Starts with what `options` declare. `has_semicolons` is true for a CSV file with that delimiter, which
-    /// spreadsheets choose where the comma is the decimal mark.
-    pub fn new(options: &IngestOptions, has_semicolons: bool) -> Self {
-        Self { decimal_mark: options.decimal_mark, doubts_point: has_semicolons, ..Self::default() }
+    /// Starts with what `options` declare. `delimiter` is that of a CSV file. Spreadsheets choose a semicolon where the
+    /// comma is the decimal mark.
+    pub fn new(options: &IngestOptions, delimiter: Option<u8>) -> Self {
+        Self {
+            decimal_mark: options.decimal_mark,
+            doubts_point: delimiter == Some(b';'),
+            allows_decimal_comma: delimiter.is_some_and(|delimiter| delimiter != b','),
+            may_count_32nds: options.decimal_mark.is_none(),
+            ..Self::default()
+        }
     }
 
     /// Returns the column's first currency or percent sign.
@@ -72,10 +115,20 @@ impl Spelling {
     /// Learns from any number.
     pub fn observe_number(&mut self, number: &NumberCell<'_>) {
         self.unit = self.unit.or(number.unit);
+        self.may_count_32nds &= number.may_count_32nds() != Some(false);
         match number.mark {
             MarkEvidence::Absent => {}
             MarkEvidence::Decides(mark) => self.decimal_mark = self.decimal_mark.or(Some(mark)),
             MarkEvidence::Ambiguous(_) => self.has_ambiguous_number = true,
+        }
+    }
+
+    /// Learns from the punctuation of a date, without parsing it.
+    #[inline]
+    pub fn observe_date_text(&mut self, text: &str) {
+        if let [_, _, mark @ (b'.' | b'/'), ..] = text.as_bytes() {
+            self.has_dotted_date |= *mark == b'.' && text.as_bytes().get(5) == Some(&b'.');
+            short_date_fields(text).into_iter().for_each(|fields| self.short_dates.observe(fields));
         }
     }
 
@@ -92,8 +145,10 @@ impl Spelling {
     pub fn settle(columns: &mut [Self]) -> bool {
         let decimal_mark = unanimous(columns.iter().filter_map(|column| column.decimal_mark));
         let is_day_first = unanimous(columns.iter().filter_map(|column| column.is_day_first));
+        let has_dotted_date = columns.iter().any(|column| column.has_dotted_date);
         let mut is_settled = true;
         for column in columns {
+            column.doubts_point |= has_dotted_date && column.allows_decimal_comma;
             if column.has_ambiguous_number && column.decimal_mark.is_none() {
                 column.decimal_mark = decimal_mark;
                 is_settled &= decimal_mark.is_some();
@@ -124,6 +179,11 @@ impl Spelling {
     pub fn read_number(&self, text: &str, literal: &mut String) -> Result<(), String> {
         let number =
             NumberCell::parse(text).ok_or("is not a number; if it means a missing value, pass it to --null")?;
+        if self.may_count_32nds && number.may_count_32nds() == Some(true) {
+            return Err("may be a price in 32nds; declare it as a string, or pass --decimal-mark . if the apostrophe \
+                        groups digits"
+                .to_owned());
+        }
         let mark = match (number.mark, self.decimal_mark) {
             (MarkEvidence::Decides(own), Some(mark)) if own != mark => {
                 return Err(format!("has the decimal mark {mark:?}, but this number does not; see --decimal-mark"));
@@ -148,8 +208,11 @@ impl Spelling {
         }
     }
 
-    /// Returns `text` in the column's order of day and month.
-    pub(super) fn read_time(&self, text: &TimeText) -> Result<NaiveDateTime, &'static str> {
+    /// Returns `text` in the column's order of day and month, and in the century that `options` give it.
+    pub(super) fn read_time(&self, text: &TimeText, options: &IngestOptions) -> Result<NaiveDateTime, &'static str> {
+        if text.has_short_year && options.time_formats.is_empty() && self.short_dates.may_start_with_year() {
+            return Err("may have the year first or last; pass --time-format, such as %y/%m/%d or %d/%m/%y");
+        }
         let time = match (text.order, self.is_day_first) {
             (DayOrder::Decides { is_day_first: own }, Some(is_day_first)) if own != is_day_first => None,
             (DayOrder::Ambiguous { .. }, Some(false)) => text.swapped(),
@@ -161,7 +224,17 @@ impl Spelling {
             }
             _ => Some(text.time),
         };
-        time.ok_or("has the day first in some rows and the month first in others")
+        let time = time.ok_or("has the day first in some rows and the month first in others")?;
+        match options.first_year.map(i32::from) {
+            _ if !text.has_short_year => Ok(time),
+            Some(first) => {
+                time.with_year(first + (time.year() - first).rem_euclid(100)).ok_or("is no day of that year")
+            }
+            None if DOUBTFUL_YEARS.contains(&time.year()) => {
+                Err("has a two-digit year that may be in either century; pass --first-year, such as 1950")
+            }
+            None => Ok(time),
+        }
     }
 }
 
@@ -187,8 +260,8 @@ pub struct SpellingSurvey {
 }
 
 impl SpellingSurvey {
-    /// Starts a survey. See [`Spelling::new`] for `has_semicolons`.
-    pub fn new(schema: &Schema, options: &IngestOptions, has_semicolons: bool) -> Self {
+    /// Starts a survey. See [`Spelling::new`] for `delimiter`.
+    pub fn new(schema: &Schema, options: &IngestOptions, delimiter: Option<u8>) -> Self {
         use ColumnDataType::{Date, Decimal, EpochTime, Float32, Float64, Int32, Int64, Timestamp};
         let readings = schema.columns().iter().map(|column| match column.kind {
             Int32 | Int64 | Float32 | Float64 | Decimal { .. } => Reading::Number,
@@ -197,7 +270,7 @@ impl SpellingSurvey {
         });
         let spellings = schema.columns().iter().map(|column| Spelling {
             has_integers: matches!(column.kind, Int32 | Int64),
-            ..Spelling::new(options, has_semicolons)
+            ..Spelling::new(options, delimiter)
         });
         Self { readings: readings.collect(), spellings: spellings.collect(), options: options.clone() }
     }
@@ -217,10 +290,14 @@ impl SpellingSurvey {
                     spelling.observe_number(&number);
                 }
             }
-            Reading::Time if spelling.is_day_first.is_none() => {
+            Reading::Time => {
+                spelling.observe_date_text(text);
                 let starts_with_year =
                     text.as_bytes().first_chunk::<4>().is_some_and(|it| it.iter().all(u8::is_ascii_digit));
-                if !starts_with_year && let Some(time) = TimeText::parse(text, &self.options.time_formats) {
+                if spelling.is_day_first.is_none()
+                    && !starts_with_year
+                    && let Some(time) = TimeText::parse(text, &self.options.time_formats)
+                {
                     spelling.observe_time(&time);
                 }
             }

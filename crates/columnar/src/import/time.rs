@@ -58,9 +58,15 @@ impl UnixTime {
         };
         let is_zero = self.seconds == 0 && self.nanos == 0;
         let is_too_early = TOO_EARLY_SECONDS.contains(&self.seconds) && !is_zero;
-        !(is_too_early
-            || TOO_LATE_SECONDS.contains(&self.seconds)
-            || (unit == EpochUnit::Seconds && is_date(self.seconds)))
+        // 202503030930 is in 1976 as milliseconds, and longer stamps are in 1970 in finer units. Real times from those
+        // years are on the half hour.
+        let is_stamp = match unit {
+            EpochUnit::Seconds => is_date(self.seconds),
+            _ if self.seconds % 1800 == 0 && self.nanos == 0 => false,
+            EpochUnit::Milliseconds => is_date(self.seconds / 10),
+            EpochUnit::Microseconds | EpochUnit::Nanoseconds => is_date(self.seconds),
+        };
+        !(is_too_early || TOO_LATE_SECONDS.contains(&self.seconds) || is_stamp)
     }
 }
 
@@ -116,7 +122,7 @@ impl<'a> TimeConverter<'a> {
         if (integer.is_none() || may_be_date || !formats.is_empty())
             && let Some(parsed) = TimeText::parse(text, formats)
         {
-            let time = UnixTime::from_utc(self.spelling.read_time(&parsed)?);
+            let time = UnixTime::from_utc(self.spelling.read_time(&parsed, self.options)?);
             return self.count(match parsed.zone {
                 TextZone::Absent => self.localize(time)?,
                 TextZone::Utc => time,
@@ -152,7 +158,7 @@ impl<'a> TimeConverter<'a> {
         }
         let date = DateTime::from_timestamp_secs(time.seconds).unwrap_or_default().date_naive();
         Err(format!(
-            "would be on {date} if the number is in {}; name its unit with --epoch-unit, or pass --any-epoch",
+            "would be on {date} if the number is in {}; name its unit with --epoch-unit, or pass --time-format or --any-epoch",
             unit_name(unit)
         ))
     }

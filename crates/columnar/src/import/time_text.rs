@@ -20,7 +20,7 @@ static YEAR_FIRST: Formats<4> = LazyLock::new(|| compile(["%Y-%m-%d", "%Y/%m/%d"
 static DAY_FIRST: Formats<5> = LazyLock::new(|| compile(["%d/%m/%Y", "%d.%m.%Y", "%d-%m-%Y", "%d/%m/%y", "%d.%m.%y"]));
 static MONTH_FIRST: Formats<5> =
     LazyLock::new(|| compile(["%m/%d/%Y", "%m.%d.%Y", "%m-%d-%Y", "%m/%d/%y", "%m.%d.%y"]));
-static NAMED_MONTH: Formats<9> = LazyLock::new(|| {
+static NAMED_MONTH: Formats<11> = LazyLock::new(|| {
     compile([
         "%d %B %Y",
         "%d-%B-%Y",
@@ -31,6 +31,9 @@ static NAMED_MONTH: Formats<9> = LazyLock::new(|| {
         "%B %d %Y",
         "%B-%d-%Y",
         "%Y-%B-%d",
+        // September is also shortened to four letters.
+        "%d %bt %Y",
+        "%bt %d, %Y",
     ])
 });
 static WEEKDAY: Formats<2> = LazyLock::new(|| compile(["%A, ", "%A "]));
@@ -95,6 +98,7 @@ impl TimeFormat {
         }
         let (mut fields, "") = self.parse_start(text)? else { return None };
         let has_clock = fields.hour_mod_12().is_some() || fields.timestamp().is_some();
+        let has_short_year = has_short_year(&fields);
         if fields.hour_mod_12().is_some() && fields.minute().is_none() {
             fields.set_minute(0).ok()?;
         }
@@ -103,7 +107,7 @@ impl TimeFormat {
             None if has_clock => (fields.to_naive_datetime_with_offset(0).ok()?, TextZone::Absent),
             None => (fields.to_naive_date().ok()?.into(), TextZone::Absent),
         };
-        Some(TimeText { time, zone, has_clock, order: DayOrder::Fixed })
+        Some(TimeText { time, zone, has_clock, has_short_year, order: DayOrder::Fixed })
     }
 }
 
@@ -132,6 +136,8 @@ pub struct TimeText {
     pub(super) time: NaiveDateTime,
     pub(super) zone: TextZone,
     pub(super) order: DayOrder,
+    /// Whether the year has only two digits.
+    pub(super) has_short_year: bool,
     /// Whether the text has a time of day.
     pub has_clock: bool,
 }
@@ -151,9 +157,18 @@ impl TimeText {
         parsed.filter(|parsed| parsed.time.nanosecond() < 1_000_000_000 && !exceeds_nanoseconds(text))
     }
 
-    /// Whether `text` starts with a date and a time of day, whatever follows them.
+    /// Whether `text` starts with a date and a time of day, whatever follows them, or is a date such as `14-03-25`, which
+    /// has the year first as often as last.
     pub fn starts(text: &str) -> bool {
-        parse_date(text.trim()).is_some_and(|(_, _, rest)| parse_clock(rest).is_some() && rest.contains(':'))
+        let is_dashed = |[first, middle, last]: [u8; 3]| {
+            text.as_bytes()[2] == b'-' && (1..=31).contains(&middle) && first.min(middle) <= 12 && first.min(last) <= 31
+        };
+        short_date_fields(text).is_some_and(is_dashed)
+            || parse_date(text.trim()).is_some_and(|(_, rest)| parse_clock(rest).is_some() && rest.contains(':'))
+    }
+
+    fn new(time: NaiveDateTime, zone: TextZone, has_clock: bool) -> Self {
+        Self { time, zone, has_clock, has_short_year: false, order: DayOrder::Fixed }
     }
 
     /// Whether microseconds cannot hold the time.
@@ -173,7 +188,20 @@ fn parse_serial(text: &str) -> Option<TimeText> {
     let days = text.replace(',', ".").parse::<f64>().ok().filter(|days| (61.0..3e6).contains(days))?;
     let start = NaiveDateTime::from(NaiveDate::from_ymd_opt(1899, 12, 30)?);
     let time = start.checked_add_signed(TimeDelta::try_milliseconds((days * 86_400_000.0).round() as i64)?)?;
-    Some(TimeText { time, zone: TextZone::Absent, has_clock: days.fract() != 0.0, order: DayOrder::Fixed })
+    Some(TimeText::new(time, TextZone::Absent, days.fract() != 0.0))
+}
+
+fn has_short_year(fields: &Parsed) -> bool {
+    fields.year_mod_100().is_some() && fields.year().or(fields.year_div_100()).is_none()
+}
+
+/// Returns the numbers of a date with three pairs of digits, such as `25/03/14`, that is alone or before a time of day.
+pub(super) fn short_date_fields(text: &str) -> Option<[u8; 3]> {
+    let ([_, _, mark, _, _, second_mark, _, _], [] | [b' ' | b'T', ..]) = text.as_bytes().split_first_chunk()? else {
+        return None;
+    };
+    let field = |at: usize| text.get(at..at + 2)?.parse().ok().filter(|_| mark == second_mark);
+    Some([field(0)?, field(3)?, field(6)?])
 }
 
 fn count_digits(text: &str) -> usize {
@@ -189,7 +217,7 @@ fn exceeds_nanoseconds(text: &str) -> bool {
 fn parse_rfc3339(text: &str) -> Option<TimeText> {
     if let [_, _, _, _, b'-', _, _, b'-', _, _] = text.as_bytes() {
         let time = string_to_datetime(&Utc, text).ok()?.naive_utc();
-        return Some(TimeText { time, zone: TextZone::Absent, has_clock: false, order: DayOrder::Fixed });
+        return Some(TimeText::new(time, TextZone::Absent, false));
     }
     let (start, end) = text.as_bytes().split_first_chunk::<SECOND_BYTES>()?;
     if start[4] != b'-' || start[13] != b':' || start[16] != b':' {
@@ -201,20 +229,25 @@ fn parse_rfc3339(text: &str) -> Option<TimeText> {
         Some(_) => return None,
     };
     let time = string_to_datetime(&Utc, text).ok()?.naive_utc();
-    Some(TimeText { time, zone, has_clock: true, order: DayOrder::Fixed })
+    Some(TimeText::new(time, zone, true))
 }
 
 fn parse_usual(text: &str) -> Option<TimeText> {
-    let (date, order, rest) = parse_date(text)?;
+    let (date, rest) = parse_date(text)?;
     if rest.is_empty() {
-        return Some(TimeText { time: date.into(), zone: TextZone::Absent, has_clock: false, order });
+        return Some(date);
     }
     let (clock, rest) = parse_clock(rest)?;
-    Some(TimeText { time: date.and_time(clock), zone: parse_zone(rest.trim_start())?, has_clock: true, order })
+    Some(TimeText {
+        time: date.time.date().and_time(clock),
+        zone: parse_zone(rest.trim_start())?,
+        has_clock: true,
+        ..date
+    })
 }
 
 /// Parses the date at the start of `text`, and returns the rest.
-fn parse_date(text: &str) -> Option<(NaiveDate, DayOrder, &str)> {
+fn parse_date(text: &str) -> Option<(TimeText, &str)> {
     let text = WEEKDAY.iter().find_map(|format| format.parse_start(text)).map_or(text, |(_, rest)| rest);
     let digits = count_digits(text);
     let first_match = |formats: &[TimeFormat]| {
@@ -225,7 +258,7 @@ fn parse_date(text: &str) -> Option<(NaiveDate, DayOrder, &str)> {
             let is_whole = count_digits(rest) == if digits == 14 { 6 } else { 0 };
             let is_date =
                 is_whole && (is_padded || text[digits..].starts_with('/') || text.contains(char::is_alphabetic));
-            Some((fields.to_naive_date().ok().filter(|_| is_date)?, rest))
+            Some((fields.to_naive_date().ok().filter(|_| is_date)?, has_short_year(&fields), rest))
         })
     };
     let numeric = match digits {
@@ -241,13 +274,14 @@ fn parse_date(text: &str) -> Option<(NaiveDate, DayOrder, &str)> {
         },
         _ => None,
     };
-    let ((date, rest), order) = numeric.or_else(|| Some((first_match(&*NAMED_MONTH)?, DayOrder::Fixed)))?;
-    Some((date, order, rest))
+    let ((date, has_short_year, rest), order) =
+        numeric.or_else(|| Some((first_match(&*NAMED_MONTH)?, DayOrder::Fixed)))?;
+    Some((TimeText { time: date.into(), zone: TextZone::Absent, has_clock: false, has_short_year, order }, rest))
 }
 
 /// Parses the time of day that follows a date, and returns the rest.
 fn parse_clock(after_date: &str) -> Option<(NaiveTime, &str)> {
-    let text = after_date.strip_prefix(['T', 't', ',', ';', '-', '_', ':']).unwrap_or(after_date).trim_start();
+    let text = after_date.strip_prefix(['T', 't', 'D', ',', ';', '-', '_', ':']).unwrap_or(after_date).trim_start();
     let formats = match count_digits(text) {
         1 | 2 if text.contains(['M', 'm']) => &CLOCK[..],
         1 | 2 => &CLOCK[2..],

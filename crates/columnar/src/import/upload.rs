@@ -82,7 +82,7 @@ impl BulkLoadRowBatch {
         };
         let batch = catch_decode_panic(decode).map_err(IngestChunkError::Unreadable)?;
         let batches = Box::new(std::iter::empty());
-        let source = SourceBatches { schema: batch.schema(), batches, is_csv: false, has_semicolons: false };
+        let source = SourceBatches { schema: batch.schema(), batches, is_csv: false, delimiter: None };
         // The sender has judged epoch numbers by its own options.
         let validator = BatchValidator::new(layout, &source, &IngestOptions { any_epoch: true, ..Default::default() });
         validator.map_err(IngestChunkError::unreadable)?.validate(&batch)

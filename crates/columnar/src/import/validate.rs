@@ -78,7 +78,7 @@ impl BatchValidator {
             options.warnings.add(field.name(), "is absent from a file, and was loaded as null");
         }
         let converter = ColumnConverter::new(layout, options, source.is_csv);
-        let survey = SpellingSurvey::new(schema, options, source.has_semicolons);
+        let survey = SpellingSurvey::new(schema, options, source.delimiter);
         Ok(Self { columns, skipped_indexes, converter, survey, layout: layout.clone() })
     }
 

@@ -5,13 +5,15 @@ use std::ops::RangeInclusive;
 use super::roles::{InvalidColumnRole, declared_type};
 use crate::filter::field_path::FieldPath;
 use crate::schema::{ColumnDataType, Schema};
-use crate::value::{EpochUnit, parse_timestamp_nanos};
+use crate::value::{EpochUnit, parse_date, parse_timestamp_nanos};
+
+const DAY_NS: i64 = 86_400_000_000_000;
 
 /// A stream's event-time column, resolved against its schema.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct EventTimeColumn {
     path: FieldPath,
-    /// Length of one unit of an epoch column; `None` for a `date-time` column.
+    /// Length of one unit of an epoch or date column; `None` for a `date-time` column.
     epoch_unit_ns: Option<i64>,
 }
 
@@ -19,13 +21,14 @@ impl EventTimeColumn {
     /// Resolves the top-level column `name`.
     ///
     /// # Errors
-    /// [`InvalidColumnRole::Time`] unless `schema` declares it as a timestamp or an epoch time.
+    /// [`InvalidColumnRole::Time`] unless `schema` declares it as a timestamp, a date or an epoch time.
     pub fn resolve(name: &str, schema: Option<&Schema>) -> Result<Self, InvalidColumnRole> {
         let invalid = |reason| InvalidColumnRole::Time { column: name.to_owned(), reason };
         let epoch_unit_ns = match declared_type(name, schema).map_err(invalid)? {
             ColumnDataType::Timestamp => None,
+            ColumnDataType::Date => Some(DAY_NS),
             ColumnDataType::EpochTime(unit) => Some(EpochUnit::Nanoseconds.per_second() / unit.per_second()),
-            _ => return Err(invalid("is neither a timestamp nor an epoch time")),
+            _ => return Err(invalid("is neither a timestamp, a date nor an epoch time")),
         };
         // Without a schema the column is found by name, so also in the rows of earlier logs.
         let path = FieldPath::resolve(name, None).ok_or_else(|| invalid("is not in the schema"))?;
@@ -48,9 +51,11 @@ impl EventTimeColumn {
     #[must_use]
     pub fn read_ns(&self, row: &[u8]) -> Option<i128> {
         let value = self.path.find(row)?;
+        let text = || value.strip_prefix(b"\"")?.strip_suffix(b"\"");
         match self.epoch_unit_ns {
+            Some(DAY_NS) => Some(i128::from(parse_date(text()?).ok()?) * i128::from(DAY_NS)),
             Some(unit_ns) => Some(i128::from(str::from_utf8(value).ok()?.parse::<i64>().ok()?) * i128::from(unit_ns)),
-            None => parse_timestamp_nanos(value.strip_prefix(b"\"")?.strip_suffix(b"\"")?).ok(),
+            None => parse_timestamp_nanos(text()?).ok(),
         }
     }
 }

@@ -76,6 +76,8 @@ pub struct RequestTarget {
     pub heartbeat_s: Option<u8>,
     /// Whether a subscriber requests [progress messages](crate::StreamProgress).
     pub progress: bool,
+    /// Whether `backfills=false` keeps backfills from a subscriber that has a start.
+    pub skips_backfills: bool,
     /// Whether the connection is a publisher rather than a subscriber.
     pub publish: bool,
     /// Exactly-once publisher id.
@@ -112,6 +114,7 @@ pub fn parse_target(raw_target: &[u8]) -> Result<RequestTarget, InvalidRequestTa
     let format = if parameters.format.as_deref() == Some("arrow") { WireFormat::Arrow } else { WireFormat::Json };
     match parameters.check().and_then(|checked| Ok((checked, parameters.range()?, parameters.heartbeat_s()?))) {
         Ok(((offset, filter, conflate), range, heartbeat_s)) => {
+            let skips_backfills = parameters.backfills.is_some();
             let QueryParameters { columns, progress, publisher, .. } = parameters;
             Ok(RequestTarget {
                 name,
@@ -123,6 +126,7 @@ pub fn parse_target(raw_target: &[u8]) -> Result<RequestTarget, InvalidRequestTa
                 format,
                 heartbeat_s,
                 progress,
+                skips_backfills,
                 publish,
                 publisher,
             })
@@ -166,6 +170,7 @@ struct QueryParameters {
     format: Option<String>,
     heartbeat_s: Option<String>,
     progress: bool,
+    backfills: Option<String>,
     publish: Option<String>,
     publisher: Option<String>,
     range: Vec<(String, String)>,
@@ -194,6 +199,7 @@ impl QueryParameters {
                 "format" => parameters.format = value,
                 "heartbeat_s" => parameters.heartbeat_s = value,
                 "progress" => parameters.progress = true,
+                "backfills" => parameters.backfills = value,
                 "publish" => parameters.publish = value,
                 "publisher" => parameters.publisher = value,
                 name if RangeParams::NAMES.contains(&name) => parameters.range.extend(value.map(|value| (key, value))),
@@ -222,6 +228,9 @@ impl QueryParameters {
         };
         if !matches!(self.format.as_deref(), None | Some("json" | "arrow")) {
             return Err("format must be json or arrow".to_owned());
+        }
+        if self.backfills.as_ref().is_some_and(|value| value != "false" || self.publish.is_some()) {
+            return Err("backfills can only be false, and only for a subscriber".to_owned());
         }
         if self.publish.is_some() {
             if self.offset.is_some() {

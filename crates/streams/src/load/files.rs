@@ -1,14 +1,10 @@
 //! Reads the files of a load, and repeats the load until its outcome is known.
 
-use std::fs::File;
-use std::io::{self, BufRead as _, BufReader};
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use data_encoding::HEXLOWER;
 use serde::Serialize;
-use sha2::{Digest as _, Sha256};
 use streamcast_columnar::{IngestOptions, TableLayout};
 use streamcast_proto::Schema;
 use streamcast_table::{BulkLoadFileReader, BulkLoadPrefetcher, IngestError, InputFile};
@@ -102,7 +98,7 @@ pub fn load_files<T: LoadTarget>(
     load: &FileLoad<'_>,
     progress: &mut dyn FnMut(LoadProgress) -> ControlFlow<()>,
 ) -> Result<LoadReport, LoadFailure<T::Error>> {
-    let inputs = load.files.iter().map(describe).collect::<Result<_, _>>();
+    let inputs = load.files.iter().map(|file| describe(file, load.skip_rows)).collect::<Result<_, _>>();
     let args = LoadArgs {
         stream: load.stream.name.to_owned(),
         stream_id: load.stream.stream_id.map(str::to_owned),
@@ -133,19 +129,9 @@ pub fn load_files<T: LoadTarget>(
     }
 }
 
-fn describe(file: &InputFile) -> Result<LoadInput, IngestError> {
-    let digest = || {
-        let mut reader = BufReader::with_capacity(256 << 10, File::open(file.content_path())?);
-        let mut hasher = Sha256::new();
-        while let bytes @ [_, ..] = reader.fill_buf()? {
-            hasher.update(bytes);
-            let length = bytes.len();
-            reader.consume(length);
-        }
-        io::Result::Ok(HEXLOWER.encode(&hasher.finalize()))
-    };
-    let digest = digest().map_err(|source| IngestError::Io { action: "read", path: file.name().to_owned(), source })?;
-    Ok(LoadInput { name: file.name().display().to_string(), digest })
+fn describe(file: &InputFile, skip_rows: u64) -> Result<LoadInput, IngestError> {
+    let part = if skip_rows > 0 { format!("+{skip_rows}") } else { String::new() };
+    Ok(LoadInput { name: file.name().display().to_string(), digest: file.digest()? + &part })
 }
 
 /// The state that the attempts of one load share. Their error is `None` after a cancellation.

@@ -29,7 +29,7 @@ pub struct LoadArgs {
 pub struct LoadInput {
     /// Name of the file, for messages.
     pub name: String,
-    /// SHA-256 of its bytes, in hexadecimal.
+    /// SHA-256 of its data in hexadecimal, followed by `+N` if the load leaves out its first N rows.
     pub digest: String,
 }
 
@@ -113,6 +113,12 @@ pub enum LoadError {
     #[error("--skip-rows is {skipped}, but the files have {rows} rows")]
     #[diagnostic(code(skip_exceeds_input), help("`--skip-rows` counts from the start of the first file."))]
     SkipExceedsInput { skipped: u64, rows: u64 },
+    #[error("{file} was loaded with another --skip-rows, so the stream may have only some of its rows")]
+    #[diagnostic(
+        code(ingest_loaded_in_part),
+        help("Load a file with the missing rows, or pass `--again` to load all.")
+    )]
+    LoadedInPart { file: String },
     #[error("invalid load request: {0}")]
     #[diagnostic(code(load_request_invalid))]
     InvalidRequest(String),

@@ -122,9 +122,19 @@ fn no_rows(end_offset: i64, dropped: u64) -> LoadedRows {
 }
 
 /// Returns the indexes of the inputs that one of the `earlier` loads, or an earlier input, has.
-fn loaded_inputs(args: &LoadArgs, earlier: &[LoadRecord]) -> Vec<usize> {
-    let mut digests: HashSet<&String> = earlier.iter().flat_map(|load| &load.inputs).collect();
-    (0..args.inputs.len()).filter(|index| !args.again && !digests.insert(&args.inputs[*index].digest)).collect()
+fn loaded_inputs(args: &LoadArgs, earlier: &[LoadRecord]) -> Result<Vec<usize>, LoadError> {
+    let mut digests: HashSet<&str> = earlier.iter().flat_map(|load| &load.inputs).map(String::as_str).collect();
+    let partial: HashSet<&str> = digests.iter().filter_map(|digest| Some(digest.split_once('+')?.0)).collect();
+    let mut loaded = Vec::new();
+    for (index, input) in args.inputs.iter().enumerate().filter(|_| !args.again) {
+        let whole = input.digest.split('+').next().unwrap_or_default();
+        if digests.contains(whole) || !digests.insert(&input.digest) {
+            loaded.push(index);
+        } else if partial.contains(whole) {
+            return Err(LoadError::LoadedInPart { file: input.name.clone() });
+        }
+    }
+    Ok(loaded)
 }
 
 impl<J: JournalAccess> StreamOperations<'_, J> {
@@ -138,7 +148,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         let reader = JournalRowReader::open(self.root.journal().path())?;
         let loads = reader.loads(record.id, i64::MIN)?;
         let own = loads.iter().position(|load| load.id == args.id);
-        let skipped = loaded_inputs(args, &loads[..own.unwrap_or(loads.len())]);
+        let skipped = loaded_inputs(args, &loads[..own.unwrap_or(loads.len())])?;
         let mut plan = LoadPlan {
             upload: uuid::Uuid::new_v4().to_string(),
             stream_id: record.stream_id,
@@ -203,7 +213,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             let loads = reader.loads(stream, i64::MIN)?;
             let collides = unique.map(|unique| unique.collides_with(reader, began_at)).transpose()?;
             Ok(loads.iter().any(|load| load.id == args.id)
-                || loaded_inputs(&args, &loads) != skipped
+                || loaded_inputs(&args, &loads)? != skipped
                 || collides == Some(true))
         };
         Ok((&self.root.commit_load(staged, commit, is_outdated)?).into())

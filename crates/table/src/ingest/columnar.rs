@@ -134,7 +134,7 @@ fn split_batches<E: std::fmt::Display>(
         schema,
         batches: Box::new(std::iter::from_fn(move || chunker.next_chunk().transpose())),
         is_csv: false,
-        has_semicolons: false,
+        delimiter: None,
     }
 }
 

@@ -62,7 +62,7 @@ pub(super) fn open(
         column.is_none_or(|column| column.nullable || column.kind == ColumnDataType::String)
     };
     let blank_line_is_row = header.names.len() == 1 && schema.is_none_or(accepts_blank);
-    let has_semicolons = header.delimiter == b';' && header.names.len() > 1;
+    let delimiter = (header.names.len() > 1).then_some(header.delimiter);
     let fields: Vec<_> = header.names.iter().map(|name| Field::new(name, DataType::Utf8, true)).collect();
     let schema = Arc::new(ArrowSchema::new(fields));
     let mut reader = CsvReader {
@@ -75,7 +75,7 @@ pub(super) fn open(
         last_batch: None,
     };
     let batches = Box::new(std::iter::from_fn(move || reader.next_batch().transpose()));
-    Ok(SourceBatches { schema, batches, is_csv: true, has_semicolons })
+    Ok(SourceBatches { schema, batches, is_csv: true, delimiter })
 }
 
 /// Returns the lines in which the header is sought, and the number of lines before them. Applies Excel's first line
@@ -227,7 +227,7 @@ impl CsvReader {
         Ok(())
     }
 
-    /// Reports the records after the last row. Fails if `total` could be a row.
+    /// Reports the records after the last row. Fails if `total` could be a row, which has no empty cell before a sum.
     fn skip_footer(
         &self,
         total: Option<CsvRecord>,
@@ -235,7 +235,7 @@ impl CsvReader {
         row: usize,
     ) -> Result<(), IngestChunkError> {
         if let Some(total) = &total
-            && total.cells().take(self.header.names.len()).all(|cell| !cell.text.is_empty())
+            && total.cells().skip_while(|cell| !cell.text.is_empty()).all(|cell| cell.text.is_empty())
         {
             let reason = format!(
                 "the last line may be a total; pass --skip-lines {} to leave it out, or --header-line {} to load it",

@@ -262,7 +262,12 @@ impl<'a> Head<'a> {
         };
         let is_row =
             |it: &HeadRecord| it.values > 0 && header.fits(it) && it.filled() >= header.filled() && !it.is_remark();
-        if has_names && !self.records[..self.header].iter().any(is_row) {
+        let above = &self.records[..self.header];
+        // The header is rather a row if a narrower table runs right up to it.
+        let is_table = matches!(above, [names, rows @ .., last] if names.filled() > 1 && names.values == 0
+            && !rows.is_empty() && last.last_line + 1 == header.last_line && header.known_names == 0
+            && above[1..].iter().all(|row| row.values > 0 && row.cells.len() == names.filled() && !row.is_remark()));
+        if has_names && !is_table && !above.iter().any(is_row) {
             return Ok(());
         }
         let line = self.records[0].cells.join(&char::from(self.delimiter).to_string());

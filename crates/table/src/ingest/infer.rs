@@ -190,8 +190,8 @@ struct InferredType {
 }
 
 impl InferredType {
-    fn texts(&mut self, options: &IngestOptions, has_semicolons: bool) -> &mut TextProfile {
-        self.texts.get_or_insert_with(|| Box::new(TextProfile::new(Spelling::new(options, has_semicolons))))
+    fn texts(&mut self, options: &IngestOptions, delimiter: Option<u8>) -> &mut TextProfile {
+        self.texts.get_or_insert_with(|| Box::new(TextProfile::new(Spelling::new(options, delimiter))))
     }
 
     fn is_integer(&self) -> bool {
@@ -262,7 +262,7 @@ impl InferredType {
             }
             Some(b'"') => {
                 let string = json::deserialize::<String>(text).map_err(invalid)?;
-                let texts = self.texts(options, false);
+                let texts = self.texts(options, None);
                 if !texts.is_text() && !options.null_words.contains(&string) {
                     texts.add(&string, false, options);
                 }
@@ -308,7 +308,7 @@ impl InferredType {
             }
             DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View => {
                 let texts = cast_exact(array, &DataType::Utf8)?;
-                self.texts(options, false).add_array(texts.as_string(), false, options);
+                self.texts(options, None).add_array(texts.as_string(), false, options);
                 InferredKind::Null
             }
             DataType::Binary | DataType::LargeBinary | DataType::BinaryView => {
@@ -488,7 +488,7 @@ impl InferredFields {
                         return column.add_array(array, options);
                     }
                     column.is_csv = true;
-                    column.texts(options, source.has_semicolons).add_array(array.as_string(), true, options);
+                    column.texts(options, source.delimiter).add_array(array.as_string(), true, options);
                     Ok(())
                 });
                 added.map_err(|reason| IngestChunkError::Unreadable(format!("column {name:?} {reason}")))?;

@@ -5,7 +5,7 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, BufReader, Cursor, PipeReader, Read, Seek, SeekFrom};
+use std::io::{self, BufRead as _, BufReader, Cursor, PipeReader, Read, Seek, SeekFrom};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -13,8 +13,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
+use data_encoding::HEXLOWER;
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
+use sha2::{Digest as _, Sha256};
 use streamcast_columnar::{IngestEncoding, IngestFormat, IngestOptions, InputFileError};
 use zip::ZipArchive;
 
@@ -27,6 +29,10 @@ const PREFIX_BYTES: usize = 4096;
 /// A compressed Parquet or Arrow file may unpack to this many bytes, or to this multiple of the input's size.
 const MAX_UNPACKED_BYTES: u64 = 1 << 30;
 const MAX_UNPACKED_RATIO: u64 = 200;
+
+/// [`InputFile::digest`] unpacks up to this many bytes, or this multiple of the input's size.
+const MAX_HASHED_BYTES: u64 = 16 << 20;
+const MAX_HASHED_RATIO: u64 = 40;
 
 /// Buffered text of a CSV or NDJSON file.
 pub(super) type TextInput = BufReader<Box<dyn Read + Send>>;
@@ -86,6 +92,27 @@ impl InputFile {
             .map_or_else(|| self.name.clone(), |file| format!("/proc/self/fd/{}", file.as_raw_fd()).into())
     }
 
+    /// Returns the SHA-256 of the input's data in hexadecimal, which compressing a file does not change. An input that
+    /// unpacks to far more than usual is hashed as it is, so that the limits on reading it can apply first.
+    ///
+    /// # Errors
+    /// If the input cannot be read or unpacked.
+    pub fn digest(&self) -> Result<String, IngestError> {
+        let io = |source| IngestError::Io { action: "read", path: self.name.clone(), source };
+        let mut hasher = Sha256::new();
+        let mut left = MAX_HASHED_BYTES.max(self.bytes.saturating_mul(MAX_HASHED_RATIO));
+        for member in self.members(0, &IngestOptions::default(), Arc::default())? {
+            let content = member?.into_stream().take(left);
+            left -= hash(&mut hasher, content).map_err(|error| corrupt_archive(&self.name, error))?;
+            if left == 0 {
+                hasher = Sha256::new();
+                hash(&mut hasher, File::open(self.content_path()).map_err(io)?).map_err(io)?;
+                break;
+            }
+        }
+        Ok(HEXLOWER.encode(&hasher.finalize()))
+    }
+
     /// Iterates over the data files of a zip archive in their stored order, from the [`InputMember::index`] `first`, or
     /// yields the input itself. Adds the bytes read from the input to `bytes_read`.
     pub(super) fn members(
@@ -132,6 +159,18 @@ impl InputFile {
             members.into_iter().filter(move |(index, _)| *index >= first).map(open).filter_map(Result::transpose),
         ))
     }
+}
+
+/// Adds `input` to `hasher`, and returns its length.
+fn hash(hasher: &mut Sha256, input: impl Read) -> io::Result<u64> {
+    let (mut reader, mut total) = (BufReader::with_capacity(256 << 10, input), 0);
+    while let bytes @ [_, ..] = reader.fill_buf()? {
+        hasher.update(bytes);
+        let length = bytes.len();
+        reader.consume(length);
+        total += length as u64;
+    }
+    Ok(total)
 }
 
 /// Whether a zip entry is neither a directory nor a hidden file, such as the `._*` metadata that macOS adds.

@@ -57,7 +57,7 @@ impl NdjsonReader {
         Self {
             input,
             reopen: Some(reopen),
-            survey: SpellingSurvey::new(layout.schema(), options, false),
+            survey: SpellingSurvey::new(layout.schema(), options, None),
             layout: layout.clone(),
             options: options.clone(),
             parser: PublishFrameParser::new(),

@@ -20,6 +20,9 @@ const CODE_NAMES: [&str; 13] =
 /// Last words of the names of columns that hold codes, unless all of those are integers.
 const IDENTIFIER_NAMES: [&str; 4] = ["id", "code", "version", "account"];
 
+/// Last words of the names of columns in which `58M` is a number.
+const QUANTITY_NAMES: [&str; 8] = ["vol", "volume", "size", "qty", "quantity", "amount", "turnover", "cap"];
+
 /// Parts of the names of columns in which 20250304 is a date.
 const TIME_NAMES: [&str; 5] = ["date", "datum", "time", "day", "expir"];
 
@@ -69,8 +72,8 @@ pub(super) struct TextProfile {
     pub spelling: Spelling,
     /// The digits of the numbers that have one reading.
     digits: Option<NumberText>,
-    /// The first number like `1.500`, the first like `1,500`, and the first with a second unit.
-    doubtful: [Option<String>; 3],
+    /// The first number like `1.500`, the first like `1,500`, the first with a second unit, and the first like `110'165`.
+    doubtful: [Option<String>; 4],
     /// Whether `others` has different values.
     has_varied_text: bool,
     /// Whether some number has a point or a comma.
@@ -152,10 +155,13 @@ impl TextProfile {
             self.add_number(text, &number, is_csv, options);
         } else if let Some(time) = TimeText::parse(text, &options.time_formats) {
             self.times.add(text);
+            self.spelling.observe_date_text(text);
             self.add_time(&time);
         } else {
             self.others.add(text);
-            self.has_varied_text |= self.others.first != text;
+            // A spreadsheet has several errors, such as #VALUE!.
+            self.has_varied_text |=
+                self.others.first != text && !(text.starts_with('#') && self.others.first.starts_with('#'));
             self.broken_times += u64::from(TimeText::starts(text));
             self.add_length(text);
         }
@@ -165,6 +171,9 @@ impl TextProfile {
         self.spelling.observe_number(number);
         if number.unit.is_some() && number.unit != self.spelling.unit() {
             self.doubtful[2].get_or_insert_with(|| text.to_owned());
+        }
+        if number.may_count_32nds() == Some(true) {
+            self.doubtful[3].get_or_insert_with(|| text.to_owned());
         }
         if let MarkEvidence::Ambiguous(mark) = number.mark {
             self.doubtful[usize::from(mark == ',')].get_or_insert_with(|| text.to_owned());
@@ -226,7 +235,7 @@ impl TextProfile {
     /// Chooses the type of the column at `path`. Warns if it stays text although many values are numbers or times.
     ///
     /// # Errors
-    /// A phrase that follows the column's name, if most but not all cells of a CSV column are numbers or times.
+    /// A phrase that follows the column's name, if most but not all values are numbers or times.
     pub(super) fn choose(&self, path: &str, is_csv: bool, options: &IngestOptions) -> Result<TextType, String> {
         let count = self.numbers.count + self.times.count + self.booleans.count + self.others.count;
         let name = last_word(path);
@@ -254,7 +263,7 @@ impl TextProfile {
         if CODE_NAMES.contains(&&*name) || (IDENTIFIER_NAMES.contains(&&*name) && !(is_all_integers && is_csv)) {
             return if has_numbers { stays_text("has numbers, but the name of a code") } else { Ok(TextType::Text) };
         }
-        if has_numbers && !self.has_mark {
+        if has_numbers && !self.has_mark && !QUANTITY_NAMES.contains(&&*name) {
             if let Some(code) = &self.code {
                 return stays_text(&format!("has codes such as {code}"));
             }
@@ -281,8 +290,11 @@ impl TextProfile {
             false => ("times", [&self.others, &self.numbers, &self.booleans], times),
         };
         let odd = odd.iter().find(|tally| tally.count > 0).map_or("", |tally| &tally.first);
-        // Fractions beside one word are numbers with gaps, however many gaps there are.
-        let has_gaps = self.has_mark && self.others.count > 0 && !self.has_varied_text;
+        // Numbers beside one word have gaps: fractions however many there are, and integers unless they are rare.
+        let are_values = self.has_mark || (self.numbers.count > 1 && self.numbers.count * 4 >= count);
+        let has_gaps = are_values && self.others.count > 0 && !self.has_varied_text;
+        // The strings of other formats are declared as text, so only a rare odd one is taken for a gap.
+        let is_declared_text = !is_csv && (majority * 10 < count * 9 || (times == 0 && !self.has_mark));
         if majority * 2 < count && !has_gaps {
             let is_unknown = resembles_value(odd, is_named_time);
             if is_unknown {
@@ -290,7 +302,7 @@ impl TextProfile {
             } else {
                 Ok(TextType::Text)
             }
-        } else if !is_csv || (majority * 2 == count && times == 0 && !self.has_mark) {
+        } else if is_declared_text || (majority * 2 == count && times == 0 && !self.has_mark) {
             stays_text(&format!("has {kind} and values such as {odd}"))
         } else {
             let options = if kind == "times" { "--time-format, --null" } else { "--null" };

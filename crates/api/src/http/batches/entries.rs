@@ -166,6 +166,7 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
             "columns",
             "wait",
             "erasures",
+            "backfills",
             "format",
             "ticket",
             "lastEventId",
@@ -195,6 +196,11 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
         projection: query.get("columns").map(|names| request.service.projection(&stream, names)).transpose()?,
         is_following: !wait.is_zero(),
         with_erasures: wants_erasures(&query, format)?,
+        skips_backfills: match query.get("backfills") {
+            None => after(&query) == Some("head") || range.start == Some(RangeStart::Snapshot),
+            Some("false") => true,
+            Some(_) => return Err(RequestError::invalid("backfills can only be false").into()),
+        },
         bound: None,
         account,
     };
@@ -226,9 +232,7 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
             let is_relative = last_event.is_none() && (range.start.is_some() || after(&query) == Some("head"));
             let start_format = query.get("lastEventId").map_or(StartCursorFormat::IdOnly, |_| StartCursorFormat::Event);
             let start_format = is_relative.then_some(start_format);
-            let skips_backfills = last_event.is_none() && (read.snapshot().is_some() || after(&query) == Some("head"));
-            let filter = query.get("where");
-            streaming::events(&request, stream, read, filter, start_format, skips_backfills).await.map(hold_permits)
+            streaming::events(&request, stream, read, query.get("where"), start_format).await.map(hold_permits)
         }
         ResponseFormat::Arrow if is_download => streaming::arrow(&request, stream, read).await.map(hold_permits),
         ResponseFormat::Arrow => {

@@ -110,6 +110,7 @@ pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> Handler
         ("lastEventId" = Option<String>, Query, description = "Event streams only: like the `Last-Event-ID` header; if empty, requests a `start` event"),
         ("ticket" = Option<String>, Query, description = "Event streams only: a ticket, instead of the `Authorization` header"),
         ("erasures" = Option<bool>, Query, description = "Whether to include erasure markers; on by default for a JSON page"),
+        ("backfills" = Option<String>, Query, pattern = "^false$", description = "`false` leaves out backfills, as `after=head` does"),
         ("offset" = Option<i64>, Query, description = "Offset to start at, instead of `after`", minimum = 0),
         ("since" = Option<String>, Query, description = "Time to start at: RFC 3339, or a duration before now such as `5m`"),
         ("until" = Option<String>, Query, description = "Time to end before, in the format of `since`"),

@@ -38,7 +38,7 @@ use crate::maintenance::gc::cleanup::{
 use crate::maintenance::gc::eviction::deadline_us;
 use crate::maintenance::pipeline::publishing::{check_owner, commit_options, open_or_create_table, publish};
 use crate::maintenance::pipeline::republish::open_table;
-use crate::maintenance::pipeline::sealing::{delete_failed_seals, view_metrics};
+use crate::maintenance::pipeline::sealing::{delete_failed_seals, seal_all, view_metrics};
 use crate::maintenance::stream_state::StreamMaintenanceState;
 use crate::maintenance::stream_table::remove_copies_of_replaced_files;
 use crate::metadata::file_uri_to_path;
@@ -120,6 +120,12 @@ async fn purge_log(
     let log = stream.log;
     let is_rewritten = context.catalog.rewritten_through(log)?.is_some_and(|through| through >= newest);
     if !is_rewritten {
+        // The replacements of an amendment follow its marker, and must reach the table before the old rows leave it.
+        let end = stream.shared.end_offset.load(Relaxed);
+        if !is_finished && end > newest + 1 && next_with_erased_rows(context, stream, i64::MIN, end).await?.is_some() {
+            // A failure is reported by the sealing task, and must not delay the erasure.
+            _ = seal_all(context, stream, end, false).await;
+        }
         rewrite_all(context, stream, is_finished).await?;
         if is_finished {
             // Delete temporary files left by a crash; startup does this only for the live log.

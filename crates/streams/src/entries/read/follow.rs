@@ -8,7 +8,7 @@ use streamcast_columnar::ArrowRowFormat;
 use streamcast_journal::StoredRow;
 
 use super::coalesce::{CachedReadPage, MAX_CACHED_READ_BYTES};
-use super::page::{NEAR_HEAD_OFFSETS, PageOfRows, ReadRequest};
+use super::page::{NEAR_HEAD_OFFSETS, ReadRequest};
 use crate::ErrorKind;
 use crate::entries::error::RequestError;
 use crate::entries::limits::MAX_PAGE_ROWS;
@@ -45,6 +45,7 @@ impl StreamService {
             projection: None,
             is_following: true,
             with_erasures: false,
+            skips_backfills: false,
             bound: None,
             account: None,
         };
@@ -68,7 +69,6 @@ pub struct StreamingRead {
     is_out_of_memory: bool,
     /// Set if further chunks are read as record batches in this format.
     batch_format: Option<ArrowRowFormat>,
-    skips_backfills: bool,
 }
 
 impl StreamingRead {
@@ -93,13 +93,12 @@ impl StreamingRead {
             watch: None,
             is_out_of_memory: false,
             batch_format: None,
-            skips_backfills: false,
         };
         follower.first = Some(follower.read().await?);
         Ok(follower)
     }
 
-    /// Starts a read that follows the stream indefinitely. A reader who asked only for new rows `skips_backfills`.
+    /// Starts a read that follows the stream indefinitely.
     ///
     /// # Errors
     /// As [`StreamService::read_until`].
@@ -107,7 +106,6 @@ impl StreamingRead {
         service: Arc<StreamService>,
         stream: Arc<DurableStream>,
         request: ReadRequest,
-        skips_backfills: bool,
     ) -> Result<Self, RequestError> {
         let (watch, request) =
             (Some(service.waiters.watch(stream.journal_id)), ReadRequest { is_following: true, ..request });
@@ -120,7 +118,6 @@ impl StreamingRead {
             watch,
             is_out_of_memory: false,
             batch_format: None,
-            skips_backfills,
         };
         follower.first = Some(follower.read().await?);
         Ok(follower)
@@ -128,7 +125,9 @@ impl StreamingRead {
 
     /// Lets the chunks after the first be record batches in `format`, if the read returns every row of its range.
     pub fn prefer_batches(&mut self, format: ArrowRowFormat) {
-        self.batch_format = (self.request.filter.is_none() && self.request.snapshot().is_none()).then_some(format);
+        let ReadRequest { filter, skips_backfills, .. } = &self.request;
+        self.batch_format =
+            (filter.is_none() && !skips_backfills && self.request.snapshot().is_none()).then_some(format);
     }
 
     /// The stream being read.
@@ -180,10 +179,8 @@ impl StreamingRead {
                 }
                 Some(watch) => {
                     let (request, max_bytes) = self.next_request();
-                    match self.service.read_next(&self.stream, &request, watch, max_bytes, deadline).await {
-                        Ok(page) => self.advance(page).await,
-                        Err(error) => Err(error),
-                    }
+                    let next = self.service.read_next(&self.stream, &request, watch, max_bytes, deadline).await;
+                    next.inspect(|next| self.request.after = next.next)
                 }
             };
             // On error `Busy` (a large row did not fit in the memory budget), sleep and retry: the HTTP response has
@@ -231,23 +228,6 @@ impl StreamingRead {
                 CachedReadPage::new(self.service.read_until(&self.stream, &self.request, until, CHUNK_BYTES).await?)
             }
         };
-        self.advance(page).await
-    }
-
-    /// Moves the read past `page`, and returns the page without the rows of a backfill that the reader skips.
-    async fn advance(&mut self, mut page: Arc<CachedReadPage>) -> Result<Arc<CachedReadPage>, RequestError> {
-        let from = self.request.after.unwrap_or(self.stream.served.first_offset);
-        let backfill = self.skips_backfills.then(|| self.stream.served.shared.backfills.at_or_above(from));
-        match backfill.flatten().filter(|backfill| Some(backfill.start) < page.next) {
-            Some(backfill) if backfill.start <= from => {
-                page = CachedReadPage::new(PageOfRows { next: Some(backfill.end), ..PageOfRows::default() });
-            }
-            Some(backfill) => {
-                let before = self.service.read_until(&self.stream, &self.request, Some(backfill.start), CHUNK_BYTES);
-                page = CachedReadPage::new(before.await?);
-            }
-            None => {}
-        }
         self.request.after = page.next;
         Ok(page)
     }

@@ -1,5 +1,6 @@
 //! Paged reads by cursor, and long polling at the head of a stream.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicUsize, fence};
@@ -54,6 +55,8 @@ pub struct ReadRequest {
     pub is_following: bool,
     /// Whether the read also returns erasure markers. They are not filtered, and do not count towards `limit`.
     pub with_erasures: bool,
+    /// Whether the rows of backfills are left out, except from a snapshot.
+    pub skips_backfills: bool,
     /// Set if the read ends at a time, or returns a snapshot.
     pub bound: Option<Arc<ReadBound>>,
     /// The client whose share of the memory for responses is used.
@@ -69,6 +72,12 @@ impl ReadRequest {
     /// Returns a page of this read that has no rows.
     fn empty_page(&self, next: Option<i64>, head: Option<i64>) -> PageOfRows {
         PageOfRows { next, head, since_ns: self.since_ns(), ..PageOfRows::default() }
+    }
+
+    /// Returns the first backfill that the read skips from the offset `from` on.
+    fn next_skipped(&self, stream: &DurableStream, from: i64) -> Option<Range<i64>> {
+        let is_skipping = self.skips_backfills && self.snapshot().is_none();
+        is_skipping.then(|| stream.served.shared.backfills.at_or_above(from)).flatten()
     }
 
     /// Returns the read's start offset and its lag behind the end offset `until`. Returns `None` if the read is
@@ -224,11 +233,15 @@ impl StreamService {
         if request.after.map_or(head.is_none(), |after| after == until) {
             return Ok(request.empty_page(head, head));
         }
-        let start = match request.snapshot().and(request.after) {
+        let mut start = match request.snapshot().and(request.after) {
             Some(after) => after,
             None => self.resolve_start(stream, request.after, until).await?,
         };
-        self.read_range(stream, request, (start, until), max_bytes).await
+        let mut end = until;
+        while let Some(backfill) = request.next_skipped(stream, start).filter(|it| it.start.max(start) < end) {
+            if backfill.start <= start { start = backfill.end.min(end) } else { end = backfill.start }
+        }
+        Ok(PageOfRows { head: Some(until), ..self.read_range(stream, request, (start, end), max_bytes).await? })
     }
 
     /// Like [`StreamService::read_until`], but identical concurrent reads share one cached result, as do readers
@@ -246,10 +259,16 @@ impl StreamService {
     ) -> Result<Arc<CachedReadPage>, RequestError> {
         let until = stream.end();
         let read = || async { self.read_until(stream, request, Some(until), max_bytes).await.map(CachedReadPage::new) };
-        let Some(key) = request.cache_key(stream, until, max_bytes, tick) else { return read().await };
+        let meets_backfill = || request.next_skipped(stream, request.after.unwrap_or(0)).is_some();
+        let key = request.cache_key(stream, until, max_bytes, tick).filter(|_| !meets_backfill());
+        let Some(key) = key else { return read().await };
         let cell = self.read_cache.get_or_insert(key, Instant::now());
         let read_once = || read().inspect(|outcome| self.read_cache.remove_if_uncacheable(key, outcome));
         let shared = cell.get_or_init(read_once).await.clone()?;
+        if meets_backfill() {
+            // Another reader has read a backfill that was committed meanwhile.
+            return read().await;
+        }
         if matches!(key.snapshot, ReadCacheValidityCondition::Past(_))
             && shared.next == shared.head
             && shared.head < Some(until)

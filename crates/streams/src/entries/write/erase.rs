@@ -339,6 +339,7 @@ impl StreamService {
             projection: None,
             is_following: false,
             with_erasures: false,
+            skips_backfills: false,
             bound: None,
             account: None,
         };
