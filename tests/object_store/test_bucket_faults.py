@@ -170,18 +170,23 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             (local,) = broker.root.glob("t/t/data/sealed/*.parquet")
             self.assertTrue(self.store.client().get_object(Bucket="tables", Key=key)["Body"].read() == local.read_bytes(), "the uploaded object differs from the local file")
 
-    async def test_directory_bucket_upload_omits_content_md5(self):
-        bucket = "fast--use1-az4--x-s3"
-        # For a bucket with this name boto3 would call CreateSession, which the test server lacks.
-        client = self.store.new_client()
-        client.meta.events.register("before-sign", lambda request, **_: setattr(request, "url", f"{self.store.endpoint}/{bucket}"))
-        client.create_bucket(Bucket="renamed")
-        # S3 Express One Zone rejects this header.
-        self.proxy.fail("unknown", method="PUT", header="content-md5")
-        with LakeBroker(EAGER, s3_head(self.proxy.endpoint), f'published = "s3://{bucket}"', s3_env()) as broker:
+    def test_directory_bucket_is_refused_by_name(self):
+        broker = LakeBroker(EAGER, s3_head(self.proxy.endpoint), 'published = "s3://fast--use1-az4--x-s3"', s3_env())
+        self.addCleanup(broker.__exit__, None)
+        self.assertRaisesRegex(AssertionError, "S3 Express One Zone", broker.start)
+        self.assertEqual(self.proxy.seen, [])
+
+    async def test_store_without_bulk_deletion_deletes_objects_one_by_one(self):
+        self.proxy.fail("unknown", method="POST", path=r"\?delete")
+        with LakeBroker(EAGER, s3_head(self.proxy.endpoint), 'published = "s3://tables/single"', s3_env()) as broker:
             await broker.publish(0, 3)
             await broker.wait_for_end_offset("published", 4)
-            self.assertEqual(self.proxy.struck, [])
+            broker.stop()
+            undeclare(broker)
+            broker.start()
+            await asyncio.to_thread(delete, broker, "t")
+            self.assertEqual(self.store.keys("tables", "single/t/t/"), [])
+            self.assertLess(len(self.proxy.struck), sum(method == "DELETE" for method, _ in self.proxy.seen))
 
     async def test_local_files_are_not_evicted_while_manifest_is_corrupt(self):
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.1, target_seal_rows = 1, local_max_bytes = 20000"

@@ -21,7 +21,8 @@ Fault kinds, by their effect on a matching request (note that deletions are POST
     unknown     answers 501
     lose        forwards the request, then closes the connection without a response
     stall       delays the response by `seconds`
-    hold        forwards the request only after `heal`, even if the client has disconnected
+    hold        forwards the request only after `heal`, even if the client has disconnected; the client's repetitions
+                of it are held too, unless `holds_repeats` is false
     postpone    answers 500 at once, and forwards the request after `heal`
     flip        flips a bit in the middle of the request body
     unrouted    answers with a gateway's plain-text 404
@@ -260,11 +261,13 @@ class FaultProxy:
             self.server.socket = context.wrap_socket(self.server.socket, server_side=True, do_handshake_on_connect=False)
         self.endpoint = f"{'https' if tls else 'http'}://127.0.0.1:{self.server.server_address[1]}"
 
-    def fail(self, kind: str, method: str = "", path: str = "", times: int | None = None, seconds: float = 0, header: str = "host") -> None:
+    def fail(self, kind: str, method: str = "", path: str = "", times: int | None = None, seconds: float = 0, header: str = "host",
+             holds_repeats: bool = True) -> None:
         """Injects the fault into the next `times` requests (default: all) that match the method, path regex and header name."""
         with self.lock:
             self.faults.append({"kind": kind, "method": method, "path": re.compile(path), "times": times,
-                                "seconds": seconds, "header": header, "healed": threading.Event()})
+                                "seconds": seconds, "header": header, "healed": threading.Event(),
+                                "holds_repeats": holds_repeats and kind == "hold", "signatures": set()})
 
     def heal(self) -> None:
         with self.lock:
@@ -276,9 +279,12 @@ class FaultProxy:
         with self.lock:
             self.seen.append((method, path))
             for fault in self.faults:
+                if fault["holds_repeats"] and headers.get("authorization") in fault["signatures"]:
+                    return fault
                 if fault["times"] != 0 and fault["method"] in ("", method) and fault["path"].search(path) and fault["header"] in headers:
                     if fault["times"] is not None:
                         fault["times"] -= 1
+                    fault["signatures"].add(headers.get("authorization"))
                     self.struck.append((fault["kind"], method, path))
                     return fault
         return None

@@ -98,10 +98,12 @@ pub enum ReplicationError {
 }
 
 impl ReplicationError {
-    /// Whether the same call may succeed later without an operator's action.
+    /// Whether the same call may succeed later without a restart. That includes a denial: tokens expire and policies
+    /// change while a node runs. A node's first start fails on any error of [`Group::open`](crate::Group::open).
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {
+            Self::Store(StoreError::AccessDenied { .. } | StoreError::BucketNotFound { .. }) => true,
             Self::Store(error) => error.is_transient(),
             Self::Unavailable { .. } => true,
             _ => false,

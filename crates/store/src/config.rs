@@ -68,7 +68,7 @@ impl StoreConfig {
 pub struct S3Config {
     /// Endpoint URL, such as `https://s3.eu-central-1.amazonaws.com`. Defaults to the region's AWS endpoint.
     pub endpoint: Option<String>,
-    /// AWS region. Defaults to `us-east-1`.
+    /// AWS region. Defaults to the instance's with an instance role, and otherwise to `us-east-1`.
     pub region: Option<String>,
     /// Access key id; requires `secret_access_key`.
     pub access_key_id: Option<S3Secret>,

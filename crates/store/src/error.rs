@@ -30,6 +30,13 @@ pub enum StoreError {
     #[error("the S3 endpoint uses http:// to a remote host")]
     #[diagnostic(code(s3_endpoint_insecure), help("Use an https:// endpoint, or set allow_http."))]
     InsecureEndpoint,
+    /// Error: the bucket is an S3 Express One Zone directory bucket, which has other endpoints, sessions and listings.
+    #[error("{bucket} is an S3 Express One Zone directory bucket, which is not supported")]
+    #[diagnostic(code(s3_express_unsupported), help("Use a general purpose bucket."))]
+    DirectoryBucket {
+        /// Name of the bucket.
+        bucket: String,
+    },
     /// Error: the AWS profile obtains its credentials in an unsupported way, such as by assuming a role.
     #[error("AWS profile {profile:?} uses {setting}, which is not supported")]
     #[diagnostic(

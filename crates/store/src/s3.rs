@@ -1,12 +1,16 @@
 //! S3 backend: requests against one bucket of an S3-compatible store.
 
 pub(crate) mod aws_env;
+mod connector;
 pub(crate) mod content_md5;
+mod credentials;
 pub(crate) mod error_mapping;
 pub(crate) mod if_match;
+mod instance_region;
 pub(crate) mod limits;
 pub(super) mod preconditions;
 mod resolve;
+mod slow_requests;
 pub(crate) mod trust_roots;
 
 use std::collections::VecDeque;
@@ -16,27 +20,26 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use futures_util::stream::{self, StreamExt as _};
-use object_store::aws::{AmazonS3, AmazonS3Builder, S3ConditionalPut};
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use object_store::aws::AmazonS3;
 use object_store::path::Path as Key;
-use object_store::{
-    BackoffConfig, ClientOptions, MultipartUpload, ObjectStore as _, ObjectStoreExt as _, PutMode, RetryConfig,
-    UpdateVersion,
-};
+use object_store::{MultipartUpload, ObjectStore as _, ObjectStoreExt as _, PutMode, UpdateVersion};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::OnceCell;
 use tokio::task::{JoinError, JoinSet};
 
 use self::aws_env::AwsEnv;
-use self::content_md5::{ContentMd5Signer, supports_content_md5};
-use self::error_mapping::{S3RequestKind, is_not_implemented, is_per_key_delete_error, to_store_error};
+use self::connector::{S3Clients, S3Connector};
+use self::error_mapping::{
+    S3RequestKind, is_invalid_token, is_not_implemented, is_per_key_delete_error, is_unknown_operation, to_store_error,
+};
 use self::if_match::S3IfMatchSupportTracker;
-use self::limits::{ConcurrencyLimitConnector, MAX_CONCURRENT_REQUESTS, UploadBudget, UploadPermit};
-use self::resolve::{ResolvedS3Config, check_endpoint, resolve_config};
-use self::trust_roots::TlsRootReloadTracker;
+use self::limits::{UploadBudget, UploadPermit};
+use self::resolve::resolve_config;
 use super::client::{MAX_GET_BYTES, ObjectMetadata, PutOutcome, run_blocking};
 use super::config::S3Config;
 use super::error::StoreError;
@@ -51,18 +54,10 @@ const MAX_PARTS: u64 = 9_000;
 const MAX_RANGE_BYTES: u64 = 16 << 20;
 /// Maximum number of retries of a conditional write whose outcome was inconclusive.
 const MAX_RESENDS: usize = 3;
-/// Environment variables passed to `object_store` for web identity, container and instance metadata credentials.
-const CREDENTIAL_PROVIDER_VARIABLES: &[&str] = &[
-    "AWS_WEB_IDENTITY_TOKEN_FILE",
-    "AWS_ROLE_ARN",
-    "AWS_ROLE_SESSION_NAME",
-    "AWS_ENDPOINT_URL_STS",
-    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
-    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-    "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
-    "AWS_METADATA_ENDPOINT",
-    "AWS_IMDSV1_FALLBACK",
-];
+/// Minimum age of a role's credentials before a rejection makes the client fetch new ones.
+const MIN_CREDENTIAL_AGE: Duration = Duration::from_secs(1);
+/// Maximum number of concurrent requests of one deletion on a store without `DeleteObjects`.
+const MAX_CONCURRENT_DELETES: usize = 16;
 
 /// Client for one S3 bucket. Clones share connections.
 #[derive(Clone)]
@@ -71,15 +66,19 @@ pub(crate) struct S3Bucket {
 }
 
 struct S3BucketClientInner {
-    client: AmazonS3,
+    connector: S3Connector,
+    /// Built by the first request, because the region may have to be fetched.
+    clients: OnceCell<S3Clients>,
+    created_at: Instant,
     name: String,
     /// Credentials to redact from error messages.
     secrets: Vec<String>,
-    /// The endpoint, region and credentials with which the client was built.
-    resolved: ResolvedS3Config,
     /// Set when a request failed for lack of valid credentials; cleared when the AWS environment is re-read.
     was_denied: AtomicBool,
-    trust: TlsRootReloadTracker,
+    /// Set when the store called the session token expired or invalid.
+    was_token_rejected: AtomicBool,
+    /// Set when the store refused `DeleteObjects` and then deleted the same objects one by one.
+    lacks_bulk_delete: AtomicBool,
     conditional_put: bool,
     if_match: S3IfMatchSupportTracker,
     part_bytes: usize,
@@ -89,64 +88,18 @@ struct S3BucketClientInner {
 
 pub(super) fn connect(name: &str, config: &S3Config, aws_env: &AwsEnv) -> Result<S3Bucket, StoreError> {
     let resolved = resolve_config(config, aws_env)?;
-    let unencrypted = resolved.endpoint.as_deref().map_or(Ok(false), |it| check_endpoint(it, config.allow_http))?;
-    let path_style = config.path_style.unwrap_or(resolved.endpoint.is_some() || name.contains('.'));
-    let (options, trust) = TlsRootReloadTracker::load_into(client_options(config));
-    let md5_signer = ContentMd5Signer::new(&resolved.region);
-    let mut builder = AmazonS3Builder::new()
-        .with_bucket_name(name)
-        .with_region(&resolved.region)
-        .with_virtual_hosted_style_request(!path_style)
-        .with_conditional_put(if config.conditional_put {
-            S3ConditionalPut::ETagMatch
-        } else {
-            S3ConditionalPut::Disabled
-        })
-        .with_client_options(options.with_allow_http(unencrypted))
-        .with_http_connector(ConcurrencyLimitConnector(config.request_timeout, Arc::clone(&md5_signer)))
-        .with_retry(RetryConfig {
-            backoff: BackoffConfig { init_backoff: config.initial_backoff, max_backoff: config.max_backoff, base: 2.0 },
-            max_retries: config.max_retries,
-            retry_timeout: config.retry_timeout,
-        });
-    if let Some(endpoint) = &resolved.endpoint {
-        builder = builder.with_endpoint(bucket_endpoint(endpoint, name, path_style));
-    }
-    let mut secrets = Vec::new();
-    if let Some((id, key, token)) = &resolved.credentials {
-        builder = builder.with_access_key_id(id.expose()).with_secret_access_key(key.expose());
-        secrets.extend([id.expose().to_owned(), key.expose().to_owned()]);
-        if let Some(token) = token {
-            builder = builder.with_token(token.expose());
-            secrets.push(token.expose().to_owned());
-        }
-    } else {
-        for variable in CREDENTIAL_PROVIDER_VARIABLES {
-            if let (Some(value), Ok(key)) = (aws_env.variable(variable), variable.to_ascii_lowercase().parse()) {
-                builder = builder.with_config(key, value);
-            }
-        }
-        // Pass on the standard AWS variable for the instance metadata endpoint explicitly, because `object_store` only
-        // knows it as `AWS_METADATA_ENDPOINT`.
-        if let Some(endpoint) = aws_env.variable("AWS_EC2_METADATA_SERVICE_ENDPOINT") {
-            builder = builder.with_metadata_endpoint(endpoint.trim_end_matches('/'));
-        }
-    }
-    let client = builder.build().map_err(|error| {
-        let uri = uri::from_key(name, "");
-        StoreError::InvalidConfig { reason: to_store_error(&error, S3RequestKind::Read, &uri, &secrets).to_string() }
-    })?;
-    if supports_content_md5(name) {
-        md5_signer.use_credentials_of(&client);
-    }
+    let keys = resolved.credentials.iter().flat_map(|(id, key, token)| [id, key].into_iter().chain(token));
+    let secrets = keys.map(|secret| secret.expose().to_owned()).collect();
     Ok(S3Bucket {
         state: Arc::new(S3BucketClientInner {
-            client,
+            connector: S3Connector::new(name, config, resolved, aws_env)?,
+            clients: OnceCell::new(),
+            created_at: Instant::now(),
             name: name.to_owned(),
             secrets,
-            resolved,
             was_denied: AtomicBool::new(false),
-            trust,
+            was_token_rejected: AtomicBool::new(false),
+            lacks_bulk_delete: AtomicBool::new(false),
             conditional_put: config.conditional_put,
             if_match: S3IfMatchSupportTracker::default(),
             part_bytes: config.part_bytes.max(5 << 20),
@@ -156,25 +109,16 @@ pub(super) fn connect(name: &str, config: &S3Config, aws_env: &AwsEnv) -> Result
     })
 }
 
-fn client_options(config: &S3Config) -> ClientOptions {
-    ClientOptions::new()
-        .with_timeout(config.request_timeout)
-        .with_connect_timeout(config.connect_timeout)
-        .with_pool_max_idle_per_host(MAX_CONCURRENT_REQUESTS)
-}
-
-/// Returns the endpoint URL, with the bucket prepended to the host for virtual-hosted addressing.
-fn bucket_endpoint(endpoint: &str, bucket: &str, path_style: bool) -> String {
-    let endpoint = endpoint.trim_end_matches('/');
-    match endpoint.split_once("://") {
-        Some((scheme, host)) if !path_style && !host.starts_with(&format!("{bucket}.")) => {
-            format!("{scheme}://{bucket}.{host}")
-        }
-        _ => endpoint.to_owned(),
-    }
-}
-
 impl S3Bucket {
+    async fn clients(&self) -> Result<&S3Clients, StoreError> {
+        let clients = self.state.clients.get_or_try_init(|| Box::pin(self.state.connector.connect())).await;
+        clients.inspect_err(|_| self.state.was_denied.store(true, Relaxed))
+    }
+
+    async fn client(&self) -> Result<&AmazonS3, StoreError> {
+        Ok(&self.clients().await?.main)
+    }
+
     fn key(&self, key: &str) -> Result<Key, StoreError> {
         Key::parse(key).map_err(|_| StoreError::InvalidUri {
             uri: self.uri(key),
@@ -189,7 +133,8 @@ impl S3Bucket {
     fn map_error(&self, kind: S3RequestKind, key: &str) -> impl FnOnce(object_store::Error) -> StoreError + '_ {
         let uri = self.uri(key);
         move |error| {
-            self.state.trust.record_error(&error);
+            self.state.connector.trust.record_error(&error);
+            self.state.was_token_rejected.fetch_or(is_invalid_token(&error), Relaxed);
             let error = to_store_error(&error, kind, &uri, &self.state.secrets);
             if matches!(error, StoreError::AccessDenied { .. } | StoreError::NoCredentials { .. }) {
                 self.state.was_denied.store(true, Relaxed);
@@ -198,16 +143,22 @@ impl S3Bucket {
         }
     }
 
-    /// Whether the S3 client should be rebuilt, because it rejected the store's TLS certificate, or because access was
-    /// denied and the configured credentials have changed since. Re-reads the AWS profile files once per denial.
+    /// Whether the S3 client should be rebuilt: it rejected the store's TLS certificate, the store rejected a role's
+    /// token, or access was denied and the configured credentials have changed since. Re-reads the AWS profile files once
+    /// per denial.
     pub(super) fn is_outdated(&self, config: &S3Config, aws_env: &AwsEnv) -> bool {
-        self.state.trust.is_outdated()
+        let S3Connector { trust, resolved, .. } = &self.state.connector;
+        let needs_new_token = resolved.credentials.is_none()
+            && self.state.was_token_rejected.load(Relaxed)
+            && self.state.created_at.elapsed() >= MIN_CREDENTIAL_AGE;
+        trust.is_outdated()
+            || needs_new_token
             || self.state.was_denied.swap(false, Relaxed)
-                && resolve_config(config, aws_env).is_ok_and(|resolved| resolved != self.state.resolved)
+                && resolve_config(config, aws_env).is_ok_and(|current| current != *resolved)
     }
 
     pub(super) async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
-        let response = match self.state.client.get(&self.key(key)?).await {
+        let response = match self.client().await?.get(&self.key(key)?).await {
             Ok(response) => response,
             Err(error) => return none_if_not_found(self.map_error(S3RequestKind::Read, key)(error)),
         };
@@ -220,8 +171,9 @@ impl S3Bucket {
 
     pub(super) async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
         let (location, end) = (self.key(key)?, range.end);
+        let client = self.client().await?;
         let chunk = async |start: u64| {
-            let chunk = self.state.client.get_range(&location, start..end.min(start.saturating_add(MAX_RANGE_BYTES)));
+            let chunk = client.get_range(&location, start..end.min(start.saturating_add(MAX_RANGE_BYTES)));
             chunk.await.map_err(self.map_error(S3RequestKind::Read, key))
         };
         if end.saturating_sub(range.start) <= MAX_RANGE_BYTES {
@@ -240,7 +192,7 @@ impl S3Bucket {
     }
 
     pub(super) async fn head(&self, key: &str) -> Result<Option<ObjectMetadata>, StoreError> {
-        match self.state.client.head(&self.key(key)?).await {
+        match self.client().await?.head(&self.key(key)?).await {
             Ok(meta) => Ok(Some(ObjectMetadata {
                 uri: self.uri(key),
                 size_bytes: meta.size,
@@ -251,7 +203,7 @@ impl S3Bucket {
     }
 
     pub(super) async fn put(&self, key: &str, bytes: Bytes) -> Result<(), StoreError> {
-        let done = self.state.client.put(&self.key(key)?, bytes.into()).await;
+        let done = self.client().await?.put(&self.key(key)?, bytes.into()).await;
         done.map(|_| ()).map_err(self.map_error(S3RequestKind::Write, key))
     }
 
@@ -304,7 +256,7 @@ impl S3Bucket {
     ) -> Result<Option<PutOutcome>, StoreError> {
         let (location, mut rejected_etag) = (self.key(key)?, None);
         for _ in 0..=MAX_RESENDS {
-            let mode = match self.state.client.head(&location).await {
+            let mode = match self.client().await?.head(&location).await {
                 // Fall back to an unconditional PUT if `If-Match` cannot work: the S3 store returns no ETag, or has
                 // just rejected the ETag that it still reports.
                 Ok(existing) if existing.e_tag.is_none() || existing.e_tag == rejected_etag => return Ok(None),
@@ -317,7 +269,7 @@ impl S3Bucket {
             if let Some(outcome) = self.check_expected(key, expected, bytes).await? {
                 return Ok(Some(outcome));
             }
-            let sent = self.state.client.put_opts(&location, bytes.clone().into(), mode.clone().into()).await;
+            let sent = self.client().await?.put_opts(&location, bytes.clone().into(), mode.clone().into()).await;
             rejected_etag = match (sent, mode) {
                 (Ok(_), _) => return Ok(Some(PutOutcome::Written)),
                 (Err(object_store::Error::Precondition { .. }), PutMode::Update(version)) => version.e_tag,
@@ -344,7 +296,7 @@ impl S3Bucket {
         let location = self.key(key)?;
         let mut resends = 0;
         loop {
-            let sent = self.state.client.put_opts(&location, bytes.clone().into(), PutMode::Create.into()).await;
+            let sent = self.client().await?.put_opts(&location, bytes.clone().into(), PutMode::Create.into()).await;
             let lost = match sent {
                 Ok(_) => return Ok(PutOutcome::Written),
                 // Do not report a conflict yet if the S3 object already exists: an earlier attempt of the same PUT may
@@ -386,12 +338,11 @@ impl S3Bucket {
     }
 
     async fn send_delete(&self, keys: Vec<String>) -> Result<(), StoreError> {
-        if let [key] = keys.as_slice() {
-            let Err(error) = self.state.client.delete(&self.key(key)?).await else { return Ok(()) };
-            return none_if_not_found::<()>(self.map_error(S3RequestKind::Delete, key)(error)).map(drop);
+        if self.state.lacks_bulk_delete.load(Relaxed) {
+            return self.delete_one_by_one(keys).await;
         }
         let locations = keys.iter().map(|key| self.key(key).map(Ok)).collect::<Result<VecDeque<_>, _>>()?;
-        let mut deleted = self.state.client.delete_stream(stream::iter(locations).boxed());
+        let mut deleted = self.client().await?.delete_stream(stream::iter(locations).boxed());
         let mut outcome = Ok(());
         // Match S3 bulk delete results to the keys by position. There may be fewer results than keys, because a failed
         // request yields a single error for all of its keys.
@@ -399,6 +350,12 @@ impl S3Bucket {
             match deleted.next().await {
                 None => break,
                 Some(Ok(_)) => {}
+                Some(Err(error)) if is_unknown_operation(&error) => {
+                    drop(deleted);
+                    self.delete_one_by_one(keys.clone()).await?;
+                    self.state.lacks_bulk_delete.store(true, Relaxed);
+                    return Ok(());
+                }
                 Some(Err(error)) => {
                     let is_per_key = is_per_key_delete_error(&error);
                     let error = self.map_error(S3RequestKind::Delete, key)(error);
@@ -414,24 +371,46 @@ impl S3Bucket {
         outcome
     }
 
+    /// Tries every key, and returns the first failure. Stops early if the store is unavailable.
+    async fn delete_one_by_one(&self, keys: Vec<String>) -> Result<(), StoreError> {
+        let client = &self.clients().await?.single_delete;
+        let delete = |key: String| async move {
+            let Err(error) = client.delete(&self.key(&key)?).await else { return Ok(()) };
+            none_if_not_found::<()>(self.map_error(S3RequestKind::Delete, &key)(error)).map(drop)
+        };
+        let mut deleted = stream::iter(keys).map(delete).buffer_unordered(MAX_CONCURRENT_DELETES);
+        let mut outcome = Ok(());
+        while let Some(result) = deleted.next().await {
+            let is_unavailable = result.as_ref().is_err_and(StoreError::is_transient);
+            outcome = outcome.and(result);
+            if is_unavailable {
+                break;
+            }
+        }
+        outcome
+    }
+
     pub(super) fn list(&self, prefix: &str) -> Result<ObjectListing, StoreError> {
         let location = if prefix.is_empty() { None } else { Some(self.key(prefix)?) };
         let (this, prefix) = (self.clone(), prefix.to_owned());
-        let listed = listing::list_prefix(self.state.client.clone(), location).map(move |found| match found {
-            Ok(meta) => Ok(ObjectMetadata {
-                uri: this.uri(meta.location.as_ref()),
-                size_bytes: meta.size,
-                modified_ms: meta.last_modified.timestamp_millis(),
-            }),
-            Err(error) => Err(this.map_error(S3RequestKind::List, &prefix)(error)),
+        let listed = stream::once(async move {
+            let objects = listing::list_prefix(this.client().await?.clone(), location);
+            Ok::<_, StoreError>(objects.map(move |found| match found {
+                Ok(meta) => Ok(ObjectMetadata {
+                    uri: this.uri(meta.location.as_ref()),
+                    size_bytes: meta.size,
+                    modified_ms: meta.last_modified.timestamp_millis(),
+                }),
+                Err(error) => Err(this.map_error(S3RequestKind::List, &prefix)(error)),
+            }))
         });
         // Fuse the stream of listed objects, because it is polled again after it ends.
-        Ok(ObjectListing::s3(listed.fuse().boxed()))
+        Ok(ObjectListing::s3(listed.try_flatten().fuse().boxed()))
     }
 
     pub(super) async fn list_directories(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
         let location = if prefix.is_empty() { None } else { Some(self.key(prefix)?) };
-        let listed = listing::list_directories(self.state.client.clone(), location).await;
+        let listed = listing::list_directories(self.client().await?.clone(), location).await;
         listed.map_err(self.map_error(S3RequestKind::List, prefix))
     }
 
@@ -447,7 +426,7 @@ impl S3Bucket {
             file.read_to_end(&mut bytes).await.map_err(read)?;
             permit.hold_during(self.put(key, bytes.into())).await?;
         } else {
-            let created = self.state.client.put_multipart(&self.key(key)?).await;
+            let created = self.client().await?.put_multipart(&self.key(key)?).await;
             let mut upload = created.map_err(self.map_error(S3RequestKind::Write, key))?;
             let outcome =
                 match self.send_parts(file.take(size_bytes), &mut *upload, part_bytes, (key, is_urgent), read).await {
@@ -534,7 +513,7 @@ impl S3Bucket {
     pub(super) async fn download(&self, key: &str, to: &Path) -> Result<(TempFile, u64), StoreError> {
         let location = self.key(key)?;
         let size_bytes =
-            self.state.client.head(&location).await.map_err(self.map_error(S3RequestKind::Read, key))?.size;
+            self.client().await?.head(&location).await.map_err(self.map_error(S3RequestKind::Read, key))?.size;
         let target = to.to_owned();
         let (copy, file) =
             run_blocking(move || local::create_parent(None, &target).and_then(|()| TempFile::create_beside(&target)))

@@ -1,7 +1,5 @@
 //! Maps S3 client errors to one-line [`StoreError`]s with credentials redacted.
 
-use std::error::Error as _;
-
 use crate::error::StoreError;
 
 /// AWS error codes for an expired or invalid session token.
@@ -45,9 +43,7 @@ pub(crate) fn to_store_error(
         _ if is_per_key_delete_error(error) && full.contains("(code: NoSuchKey)") => StoreError::NotFound { uri },
         // Recognize an expired or invalid session token by its error code and report it as access denied, because AWS
         // returns it with status 400 rather than 403.
-        _ if xml_element(&full, "Code").is_some_and(|code| INVALID_TOKEN_CODES.contains(&code)) => {
-            StoreError::AccessDenied { uri, reason }
-        }
+        _ if is_invalid_token(error) => StoreError::AccessDenied { uri, reason },
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => StoreError::AccessDenied { uri, reason },
         Error::UnknownConfigurationKey { .. } | Error::NotImplemented { .. } | Error::NotSupported { .. } => {
             StoreError::InvalidConfig { reason }
@@ -81,6 +77,19 @@ pub(crate) fn is_not_implemented(error: &object_store::Error) -> bool {
     full.contains("status code: 501") || full.contains("<Code>NotImplemented</Code>")
 }
 
+/// Whether the store called the session token expired or invalid.
+pub(crate) fn is_invalid_token(error: &object_store::Error) -> bool {
+    xml_element(&error_chain_text(error), "Code").is_some_and(|code| INVALID_TOKEN_CODES.contains(&code))
+}
+
+/// Whether the store may not know the requested operation. Few answer 501; others take the request for a malformed one
+/// of another kind.
+pub(crate) fn is_unknown_operation(error: &object_store::Error) -> bool {
+    let full = error_chain_text(error);
+    let is_malformed = ["400", "404", "405"].iter().any(|status| full.contains(&format!("status code: {status}")));
+    is_not_implemented(error) || is_malformed && !is_invalid_token(error) && !full.contains("NoSuchBucket")
+}
+
 /// Whether the TLS handshake failed because the store's certificate has an untrusted issuer.
 pub(crate) fn is_unknown_issuer(error: &object_store::Error) -> bool {
     error_chain_text(error).contains("invalid peer certificate: UnknownIssuer")
@@ -98,7 +107,8 @@ fn is_definite_rejection(text: &str) -> bool {
     matches!(status.parse(), Ok(400..=499)) && !matches!(status.as_str(), "408" | "499")
 }
 
-fn error_chain_text(error: &object_store::Error) -> String {
+/// Returns the messages of an error and its causes.
+pub(crate) fn error_chain_text(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(inner) = source {

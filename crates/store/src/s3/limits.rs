@@ -16,12 +16,12 @@ use http_body_util::{BodyExt as _, Limited};
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
-    ReqwestConnector,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::content_md5::ContentMd5Signer;
+use super::slow_requests::{RepeatingClient, fail_when_stalled};
 use crate::client::MAX_GET_BYTES;
 
 /// Maximum number of in-flight requests per bucket.
@@ -38,30 +38,32 @@ const MAX_LISTING_BYTES: usize = 64 << 20;
 /// deleting 1,000 keys.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
-/// HTTP connector whose clients limit concurrency and add `Content-MD5`. The duration is the timeout for acquiring a
-/// permit.
+/// HTTP connector whose clients limit concurrency, add `Content-MD5` and repeat slow requests.
 #[derive(Debug)]
-pub(crate) struct ConcurrencyLimitConnector(pub Duration, pub Arc<ContentMd5Signer>);
+pub(crate) struct ConcurrencyLimitConnector {
+    /// Timeout for acquiring a permit.
+    pub wait_timeout: Duration,
+    /// `None` for the clients of credential services.
+    pub md5_signer: Option<ContentMd5Signer>,
+}
 
 impl HttpConnector for ConcurrencyLimitConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let client = ReqwestConnector::default().connect(options)?;
-        let (wait_timeout, md5_signer) = (self.0, Arc::clone(&self.1));
         Ok(HttpClient::new(ConcurrencyLimiter {
-            client,
+            client: RepeatingClient::new(options)?,
             permits: Semaphore::new(MAX_CONCURRENT_REQUESTS),
-            wait_timeout,
-            md5_signer,
+            wait_timeout: self.wait_timeout,
+            md5_signer: self.md5_signer.clone(),
         }))
     }
 }
 
 #[derive(Debug)]
 struct ConcurrencyLimiter {
-    client: HttpClient,
+    client: RepeatingClient,
     permits: Semaphore,
     wait_timeout: Duration,
-    md5_signer: Arc<ContentMd5Signer>,
+    md5_signer: Option<ContentMd5Signer>,
 }
 
 impl HttpService for ConcurrencyLimiter {
@@ -73,15 +75,19 @@ impl HttpService for ConcurrencyLimiter {
                 // never sent and is safe to retry.
                 HttpError::new(HttpErrorKind::Connect, io::Error::new(io::ErrorKind::TimedOut, reason))
             })?;
-            self.md5_signer
-                .add_header(&mut request)
-                .await
-                .map_err(|reason| HttpError::new_boxed(HttpErrorKind::Connect, reason))?;
+            if let Some(signer) = &self.md5_signer {
+                let signed = signer.add_header(&mut request).await;
+                signed.map_err(|reason| HttpError::new_boxed(HttpErrorKind::Connect, reason))?;
+            }
             let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type=2"));
             // Recognize S3 object reads by their signature header, so that the unsigned requests to credential
             // providers are not validated as object responses.
             let is_read = request.method().is_safe() && request.headers().contains_key("x-amz-content-sha256");
-            let response = self.client.execute(request).await?;
+            let mut response = self.client.execute(request).await?;
+            // An object can be resumed only if it has an ETag.
+            if is_listing || is_read && response.headers().contains_key("etag") {
+                response = fail_when_stalled(response);
+            }
             match response.status().as_u16() {
                 200..=299 if is_listing => validate_listing(limit_body(MAX_LISTING_BYTES, response)).await,
                 200 if is_read => validate_object(limit_body(MAX_GET_BYTES as usize, response)),

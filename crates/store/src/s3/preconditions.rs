@@ -42,7 +42,7 @@ impl ObjectStoreClient {
 impl S3Bucket {
     async fn rejects_put(&self, key: &str, mode: PutMode) -> Result<bool, StoreError> {
         let location = self.key(key)?;
-        match self.state.client.put_opts(&location, PutPayload::from_static(b"second"), mode.into()).await {
+        match self.client().await?.put_opts(&location, PutPayload::from_static(b"second"), mode.into()).await {
             Ok(_) => Ok(false),
             Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(true),
             Err(error) if is_not_implemented(&error) => Ok(false),

@@ -9,6 +9,9 @@ use crate::{S3Config, S3Secret, StoreError};
 /// matters.
 const UNSUPPORTED_CREDENTIAL_SOURCES: &[&str] = &["role_arn", "credential_process", "sso_account_id", "login_session"];
 
+/// Address of the EC2 instance metadata service.
+const DEFAULT_METADATA_ENDPOINT: &str = "http://169.254.169.254";
+
 /// Access key id, secret access key and optional session token.
 type StaticCredentials = (S3Secret, S3Secret, Option<S3Secret>);
 
@@ -16,7 +19,7 @@ type StaticCredentials = (S3Secret, S3Secret, Option<S3Secret>);
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ResolvedS3Config {
     pub endpoint: Option<String>,
-    pub region: String,
+    pub region: Option<String>,
     pub credentials: Option<StaticCredentials>,
 }
 
@@ -74,12 +77,12 @@ pub(super) fn resolve_config(config: &S3Config, aws_env: &AwsEnv) -> Result<Reso
     };
     let resolved = ResolvedS3Config {
         endpoint: endpoint.or_else(|| from_profile("endpoint_url")),
-        region: region.or_else(|| from_profile("region")).unwrap_or_else(|| "us-east-1".to_owned()),
+        region: region.or_else(|| from_profile("region")),
         credentials,
     };
     let invalid = |reason: String| Err(StoreError::InvalidConfig { reason });
-    if !is_url_safe(&resolved.region) {
-        return invalid(format!("malformed region {:?}", resolved.region));
+    if let Some(region) = resolved.region.as_ref().filter(|region| !is_url_safe(region)) {
+        return invalid(format!("malformed region {region:?}"));
     }
     let has_control_char = |key: &S3Secret| key.expose().contains(char::is_control);
     if resolved.credentials.iter().flat_map(|(id, key, token)| [id, key].into_iter().chain(token)).any(has_control_char)
@@ -93,10 +96,27 @@ pub(super) fn resolve_config(config: &S3Config, aws_env: &AwsEnv) -> Result<Reso
 /// assumes a role with other credentials.
 fn uses_web_identity(aws_env: &AwsEnv, profile: &AwsProfile) -> bool {
     let has = |key: &str| profile.contains_key(key);
-    aws_env.variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some()
-        && aws_env.variable("AWS_ROLE_ARN").is_some()
-        && !has("aws_access_key_id")
-        && (!has("role_arn") || has("web_identity_token_file"))
+    has_web_identity(aws_env) && !has("aws_access_key_id") && (!has("role_arn") || has("web_identity_token_file"))
+}
+
+fn has_web_identity(aws_env: &AwsEnv) -> bool {
+    aws_env.variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some() && aws_env.variable("AWS_ROLE_ARN").is_some()
+}
+
+fn has_container_credentials(aws_env: &AwsEnv) -> bool {
+    let has = |name: &str| aws_env.variable(name).is_some();
+    has("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI")
+        || has("AWS_CONTAINER_CREDENTIALS_FULL_URI") && has("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
+}
+
+/// Returns the URL of the instance metadata service, unless another source comes first for a client without static
+/// credentials.
+pub(super) fn instance_metadata_endpoint(aws_env: &AwsEnv) -> Option<String> {
+    if has_web_identity(aws_env) || has_container_credentials(aws_env) {
+        return None;
+    }
+    let endpoint = aws_env.variable("AWS_EC2_METADATA_SERVICE_ENDPOINT").or(aws_env.variable("AWS_METADATA_ENDPOINT"));
+    Some(endpoint.unwrap_or(DEFAULT_METADATA_ENDPOINT).trim_end_matches('/').to_owned())
 }
 
 /// Returns a profile's static credentials, or `None` if it configures none. An unsupported source is an error, since a
@@ -126,9 +146,7 @@ fn incomplete_profile(name: &str) -> StoreError {
 /// AWS profile. `missing` is the name of a selected profile that was not found.
 fn check_credential_provider(aws_env: &AwsEnv, missing: Option<&str>) -> Result<(), StoreError> {
     let has = |name: &str| aws_env.variable(name).is_some();
-    let has_container_credentials = has("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI")
-        || has("AWS_CONTAINER_CREDENTIALS_FULL_URI") && has("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE");
-    if has_container_credentials {
+    if has_container_credentials(aws_env) {
         return Ok(());
     }
     if let Some(name) = missing {

@@ -1,12 +1,15 @@
 //! Tests of S3 configuration resolution, request limits and bulk deletes.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::limits::UPLOAD_BUDGET_MIB;
+use super::connector::bucket_endpoint;
+use super::limits::{MAX_CONCURRENT_REQUESTS, UPLOAD_BUDGET_MIB};
+use super::resolve::{ResolvedS3Config, check_endpoint};
 use super::*;
 use crate::S3Secret;
 
@@ -49,13 +52,17 @@ fn config_overrides_environment_overrides_profile() {
     for (config, variables, id, region) in [
         (&plain, &environment[..], Some("ENV"), "us-west-2"),
         (&plain, &[][..], Some("FILE"), "eu-north-1"),
-        (&plain, &[("AWS_PROFILE", "p")][..], Some("P"), "us-east-1"),
-        (&plain, &[("AWS_PROFILE", "none"), ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "/k")][..], None, "us-east-1"),
+        (&plain, &[("AWS_PROFILE", "p")][..], Some("P"), "none"),
+        (&plain, &[("AWS_PROFILE", "none"), ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "/k")][..], None, "none"),
         (&given, &environment[..], Some("OWN"), "ap-east-1"),
         (&chosen, &environment[..], Some("P"), "us-west-2"),
     ] {
         let resolved = resolve_with(config, variables).expect("resolved");
-        assert_eq!((key_id(&resolved), resolved.region.as_str()), (id, region), "{config:?} {variables:?}");
+        assert_eq!(
+            (key_id(&resolved), resolved.region.as_deref().unwrap_or("none")),
+            (id, region),
+            "{config:?} {variables:?}"
+        );
     }
 }
 
@@ -150,23 +157,29 @@ fn rotated_credentials_are_loaded_after_a_denial() {
 }
 
 /// Starts a fake S3 server that only answers multipart initiation. Returns its client and a channel of the pending
-/// requests.
+/// requests, without their repetitions.
 async fn unresponsive_bucket() -> (S3Bucket, mpsc::UnboundedReceiver<(String, TcpStream)>) {
     const BEGUN: &str = "<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>";
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let endpoint = Some(format!("http://{}", listener.local_addr().expect("an address")));
     let (waits, waiting) = mpsc::unbounded_channel();
     tokio::spawn(async move {
+        let mut signatures = HashSet::new();
+        let mut repetitions = Vec::new();
         while let Ok((mut socket, _)) = listener.accept().await {
             let mut head = vec![0; 4_096];
             let read = socket.read(&mut head).await.expect("read");
-            let line = String::from_utf8_lossy(&head[..read]).lines().next().unwrap_or_default().to_owned();
+            let head = String::from_utf8_lossy(&head[..read]);
+            let signature = head.lines().find(|line| line.starts_with("authorization")).map(str::to_owned);
+            let line = head.lines().next().unwrap_or_default().to_owned();
             if line.contains("?uploads") {
                 let response =
                     format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{BEGUN}", BEGUN.len());
                 socket.write_all(response.as_bytes()).await.expect("written");
-            } else {
+            } else if signatures.insert(signature) {
                 waits.send((line, socket)).expect("receiver alive");
+            } else {
+                repetitions.push(socket);
             }
         }
     });
