@@ -112,6 +112,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         until(lambda: not self.table(), "the table was not deleted")
 
     async def test_gateway_404_does_not_count_as_successful_delete(self):
+        self.proxy.fail("unrouted", "DELETE")
         self.assert_deletion_waits("unrouted", "POST", r"\?delete")
 
     async def test_gateway_page_is_not_treated_as_empty_listing(self):
