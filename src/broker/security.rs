@@ -2,10 +2,10 @@
 
 use std::net::{SocketAddr, TcpStream};
 
-use streamcast_auth::{AuthPolicyPaths, Authenticator, CrossSiteRules};
+use streamcast_auth::{AuthPolicyPaths, Authenticator, CrossSiteRules, GroupSecret};
 use streamcast_config::{BrokerConfig, KernelTlsMode};
 use streamcast_proto::DiagnosticDisplayExt as _;
-use streamcast_replication::read_or_create_secret;
+use streamcast_replication::SignerList;
 use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, RustlsRecordLayer, TlsFiles};
 use streamcast_shards::TlsMode;
 use streamcast_store::ObjectStoreClient;
@@ -35,14 +35,36 @@ pub(crate) fn cross_site_rules(config: &BrokerConfig) -> CrossSiteRules {
     CrossSiteRules { origins: config.allow_origins.clone(), allows_any_host: config.insecure }
 }
 
-/// Gives the authenticator of a replicated broker the secret that its nodes share.
-pub(crate) fn load_group_secret(config: &BrokerConfig, authenticator: &Authenticator) -> Result<(), BrokerError> {
-    let Some(replication) = &config.replication else { return Ok(()) };
+/// Gives the authenticator of a replicated broker a new signing key, and lists that in the group. Returns the task that
+/// keeps the other nodes' keys up to date, or `None` without replication.
+pub(crate) fn join_signers(
+    config: &BrokerConfig,
+    authenticator: &Authenticator,
+) -> Result<Option<impl Future<Output = ()> + use<>>, BrokerError> {
+    let Some(replication) = &config.replication else { return Ok(None) };
+    authenticator.set_group_secret(&GroupSecret::random_seed());
+    let Some(secret) = authenticator.group_secret() else { return Ok(None) };
+    let open = |url| SignerList::new(ObjectStoreClient::new(store_config(config)), url, secret.public_key());
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(BrokerError::ThreadSpawn)?;
-    let client = ObjectStoreClient::new(store_config(config));
-    authenticator.set_group_secret(&runtime.block_on(read_or_create_secret(client, replication.secret_url()))?);
-    Ok(())
+    runtime.block_on(open(replication.signers_url()).join())?;
+
+    // The first client's connections end with its runtime.
+    let signers = open(replication.signers_url());
+    let authenticator = authenticator.clone();
+    Ok(Some(async move {
+        let Some(secret) = authenticator.group_secret() else { return };
+        let follow = secret.follow_signers(|| async {
+            let listed = signers.refresh().await;
+            listed.inspect_err(|error| tracing::debug!(error = %error.coded(), "cannot list the group's signers")).ok()
+        });
+        let clean_up = async {
+            if let Err(error) = signers.delete_shared_secret().await {
+                tracing::warn!(error = %error.coded(), "cannot check for the group's obsolete secret");
+            }
+        };
+        tokio::join!(follow, clean_up);
+    }))
 }
 
 /// Rejects non-loopback listen addresses unless a policy is configured or `--insecure` is set.

@@ -178,10 +178,13 @@ impl RunningBroker {
             upgrades: host.upgrades.clone(),
         });
         let services = Arc::new(BrokerServices::new(service, node, broker_sql_service(&streams, &plan)));
-        security::load_group_secret(config, &authenticator)?;
+        let follow_signers = security::join_signers(config, &authenticator)?;
         let security = (&authenticator, &certificates, ktls);
         let http =
             start_http(config, &registry, &process, &plan, &peers, security, (Some(&*services), &host.http, router))?;
+        if let Some(task) = follow_signers {
+            http.runtime().spawn(task);
+        }
         let handle = BrokerHandle::new(BrokerLink {
             address: sockets.addresses[0],
             control_address: sockets.control_address(),

@@ -368,6 +368,9 @@ impl Authenticator {
                 // Invalid tickets do not count as failures: tickets cannot be guessed, and any web page could otherwise
                 // get its visitors blocked.
                 CredentialCacheLookupResult::Ticket(ticket) => {
+                    if let Some(secret) = self.group_secret() {
+                        group_tickets::learn_issuer(secret, &ticket).await;
+                    }
                     let found =
                         (head.for_websocket || head.for_event_stream).then(|| self.0.redeem(&ticket, head)).flatten();
                     return found.map_or(rejected, AuthOutcome::Principal);
@@ -420,7 +423,7 @@ impl Authenticator {
         self.0.event_stream_tickets.count(Instant::now())
     }
 
-    /// Sets the secret of a replicated broker, with which its nodes accept each other's tickets and forwarded requests.
+    /// Sets the seed of the key with which this node of a replicated broker signs tickets and forwarded requests.
     /// Later calls do nothing.
     pub fn set_group_secret(&self, secret: &[u8; 32]) {
         self.0.group_secret.get_or_init(|| GroupSecret::new(secret));

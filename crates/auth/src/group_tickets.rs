@@ -1,17 +1,16 @@
 //! Tickets that every node of a replicated broker accepts, once each.
 //!
 //! A ticket holds its principal's identity but no grants, which the redeeming node takes from its own policy. It is
-//! encrypted because that identity can include a password hash.
+//! signed, but not encrypted.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use data_encoding::BASE64URL_NOPAD;
-use ring::aead::NONCE_LEN;
 use serde::{Deserialize, Serialize};
 
-use crate::group_secret::GroupSecret;
+use crate::group_secret::{GroupSecret, TAG_BYTES};
 use crate::identity::PrincipalIdentity;
 use crate::principal::{AuthMethod, Principal};
 use crate::tickets::TICKET_LIFETIME;
@@ -19,8 +18,12 @@ use crate::tickets::TICKET_LIFETIME;
 /// Time by which the issuing node's clock may be ahead of the redeeming node's.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
+/// Keeps the signature of a ticket from standing for another kind of message.
+const SIGNED_PREFIX: &[u8] = b"ticket\n";
+
 #[derive(Serialize, Deserialize)]
 struct TicketContents {
+    nonce: u64,
     issued: SystemTime,
     #[serde(flatten)]
     identity: PrincipalIdentity,
@@ -31,19 +34,34 @@ pub(crate) fn issue(secret: &GroupSecret, principal: &Principal, now: SystemTime
     if *principal.method() == AuthMethod::Unauthenticated {
         return None;
     }
-    let contents = TicketContents { issued: now, identity: PrincipalIdentity::of(principal) };
-    Some(BASE64URL_NOPAD.encode(&secret.encrypt(serde_json::to_vec(&contents).ok()?)?))
+    let mut nonce = [0; 8];
+    crate::random::fill_random(&mut nonce);
+    let identity = PrincipalIdentity::of(principal).without_password_hash();
+    let contents =
+        serde_json::to_vec(&TicketContents { nonce: u64::from_le_bytes(nonce), issued: now, identity }).ok()?;
+    let tag = secret.sign(&[SIGNED_PREFIX, &contents].concat());
+    Some(BASE64URL_NOPAD.encode(&[tag, contents].concat()))
+}
+
+/// Waits until the key of the ticket's issuer is known, if it is that of a node.
+pub(crate) async fn learn_issuer(secret: &GroupSecret, ticket: &str) {
+    let bytes = BASE64URL_NOPAD.decode(ticket.as_bytes()).unwrap_or_default();
+    secret.learn_signer(bytes.get(..TAG_BYTES).unwrap_or_default()).await;
 }
 
 /// The unexpired tickets that this node has redeemed, by issue time and nonce. The limit on issuing bounds their number.
 #[derive(Default)]
-pub(crate) struct RedeemedTickets(Mutex<BTreeSet<(SystemTime, [u8; NONCE_LEN])>>);
+pub(crate) struct RedeemedTickets(Mutex<BTreeSet<(SystemTime, u64)>>);
 
 impl RedeemedTickets {
     /// Consumes a ticket and returns its principal, without grants; `None` if the ticket is forged, used or expired.
     pub(crate) fn redeem(&self, secret: &GroupSecret, ticket: &str, now: SystemTime) -> Option<Principal> {
-        let (nonce, plaintext) = secret.decrypt(&BASE64URL_NOPAD.decode(ticket.as_bytes()).ok()?)?;
-        let TicketContents { issued, identity } = streamcast_proto::json::deserialize(&plaintext[..]).ok()?;
+        let bytes = BASE64URL_NOPAD.decode(ticket.as_bytes()).ok()?;
+        let (tag, contents) = bytes.split_at_checked(TAG_BYTES)?;
+        if !secret.verify(&[SIGNED_PREFIX, contents].concat(), tag) {
+            return None;
+        }
+        let TicketContents { nonce, issued, identity } = streamcast_proto::json::deserialize(contents).ok()?;
         let is_expired = |issued: SystemTime| issued + TICKET_LIFETIME <= now;
         let mut redeemed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         while redeemed.first().is_some_and(|(issued, _)| is_expired(*issued)) {
@@ -83,7 +101,8 @@ mod tests {
                 assert_eq!(node.redeem(&GroupSecret::new(&[2; 32]), &ticket, now), None);
                 assert_eq!(node.redeem(&secret, &ticket[4..], now), None);
                 assert_eq!(node.redeem(&secret, &ticket, now - MAX_CLOCK_SKEW * 2), None);
-                assert_eq!(node.redeem(&secret, &ticket, now), Some(ann.clone()));
+                let expected = PrincipalIdentity::of(&ann).without_password_hash().into_principal();
+                assert_eq!(node.redeem(&secret, &ticket, now), Some(expected));
                 assert_eq!(node.redeem(&secret, &ticket, now), None);
                 assert_eq!(node.redeem(&secret, &ticket, now + TICKET_LIFETIME), None);
                 assert!(node.0.lock().unwrap().is_empty());

@@ -2,7 +2,9 @@
 
 use std::time::SystemTime;
 
+use data_encoding::BASE64URL_NOPAD;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 
 use crate::policy::grants::GrantSet;
 use crate::principal::{AuthMethod, Principal};
@@ -40,6 +42,14 @@ impl PrincipalIdentity {
         Self { name: principal.name().to_owned(), expires: principal.expires(), method }
     }
 
+    /// Replaces a password hash with its [digest](password_hash_digest), so that the client may see the identity.
+    pub(crate) fn without_password_hash(mut self) -> Self {
+        if let SerializedAuthMethod::Password(hash) = &mut self.method {
+            *hash = password_hash_digest(hash);
+        }
+        self
+    }
+
     /// Returns the identity of every client of a broker without a policy.
     #[must_use]
     pub fn public() -> Self {
@@ -59,4 +69,9 @@ impl PrincipalIdentity {
         };
         Principal::new(self.name, GrantSet::default(), self.expires).with_method(method)
     }
+}
+
+/// Returns a name for a password hash. It does not help to guess the password, because it hides the salt.
+pub(crate) fn password_hash_digest(hash: &str) -> String {
+    BASE64URL_NOPAD.encode(&Sha256::digest(hash))
 }

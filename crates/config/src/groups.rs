@@ -80,9 +80,9 @@ impl ReplicationConfig {
         (group.url != self.url && !is_internal_stream(stream)).then_some(group)
     }
 
-    /// URL of the group whose secret the nodes of all groups use. It is the last one, which matches every name, so the
-    /// secret stays the same when groups are added.
-    pub fn secret_url(&self) -> &str {
+    /// URL of the group that lists the signing keys of all groups' nodes. It is the last one, which matches every name,
+    /// so the list stays the same when groups are added.
+    pub fn signers_url(&self) -> &str {
         self.groups.last().map_or(&self.url, |group| &group.url)
     }
 
@@ -170,7 +170,7 @@ mod tests {
             assert_eq!(config.foreign_group(stream).is_some(), is_foreign, "{stream}");
         }
         let replication = config.replication.unwrap();
-        assert_eq!(replication.secret_url(), "s3://bucket/rest");
+        assert_eq!(replication.signers_url(), "s3://bucket/rest");
         assert_eq!(["a", "b"].map(|node| replication.claim_delay(node)), [Duration::ZERO, UNPREFERRED_CLAIM_DELAY]);
     }
 

@@ -56,8 +56,8 @@ mod keys;
 mod leader;
 mod race_check;
 mod record;
-mod secret;
 mod settings;
+mod signers;
 mod store;
 
 pub use checkpoint::{Checkpoint, CheckpointTicket, UploadedCheckpoint};
@@ -68,6 +68,6 @@ pub use group::Group;
 pub use leader::Leader;
 pub use race_check::check_conditional_writes;
 pub use record::{LogPosition, NodeIdentity, Record, RecordContent};
-pub use secret::read_or_create_secret;
 pub use settings::{LogBackend, LogSettings};
+pub use signers::SignerList;
 pub use store::{BucketSlotStore, ObjectStore, SlotStore};

@@ -176,7 +176,7 @@ impl HttpRequestDispatcher {
         if !has_supported_transfer_encoding(&request) {
             return text(StatusCode::NOT_IMPLEMENTED, "unsupported Transfer-Encoding; only chunked is supported\n");
         }
-        accept_forwarded(&mut request, &self.settings.authenticator);
+        accept_forwarded(&mut request, &self.settings.authenticator).await;
         let route = self.route_label(&request);
         operator::mark_operator(&mut request, route).await;
         let is_in_group = self.settings.router.is_some() || self.settings.authenticator.group_secret().is_some();

@@ -14,6 +14,7 @@ use super::lints;
 use super::overview::{ApiKeySummary, AuthPolicySummary, JwtIssuerSummary, PrincipalSummary, grants_view};
 use crate::api_key::{self, ApiKeyFile, ApiKeyRecord};
 use crate::error::AuthError;
+use crate::identity::password_hash_digest;
 use crate::jwt::issuer::{self, CredentialError, JwtIssuer};
 use crate::jwt::rejection::TokenRejection;
 use crate::principal::{ANONYMOUS_PRINCIPAL, AuthMethod, Principal};
@@ -333,8 +334,10 @@ impl CompiledAuthPolicy {
     pub(crate) fn revalidate(&self, principal: &Principal, now: SystemTime) -> Option<Principal> {
         let updated = match principal.method() {
             AuthMethod::Unauthenticated => self.anonymous.clone().filter(|_| principal.is_anonymous()),
-            AuthMethod::Password(hash) => {
-                let entry = self.users.get(principal.name()).filter(|entry| entry.hashes.contains(hash))?;
+            AuthMethod::Password(used) => {
+                let entry = self.users.get(principal.name())?;
+                // A group's ticket has only the digest.
+                let hash = entry.hashes.iter().find(|hash| *hash == used || password_hash_digest(hash) == **used)?;
                 let updated = Principal::new(principal.name(), entry.grants.clone(), None);
                 Some(updated.with_method(AuthMethod::Password(Arc::clone(hash))))
             }

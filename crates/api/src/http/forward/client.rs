@@ -91,14 +91,19 @@ impl OriginalClient {
     }
 
     fn verify<B>(request: &Request<B>, header: &HeaderValue, secret: &GroupSecret, now: SystemTime) -> Option<Self> {
-        let (claims, tag) = header.to_str().ok()?.split_once('.')?;
-        let [claims, tag] = [claims, tag].map(|text| BASE64URL_NOPAD.decode(text.as_bytes()).unwrap_or_default());
+        let (claims, tag) = split_header(header)?;
         if !secret.verify(&signed_message(request, &claims), &tag) {
             return None;
         }
         let (signed_at, client): (u64, Self) = streamcast_proto::json::deserialize(&claims[..]).ok()?;
         (signed_at.abs_diff(unix_seconds(now)) <= MAX_SIGNATURE_AGE.as_secs()).then_some(client)
     }
+}
+
+/// Returns the claims and the tag of a signed header.
+fn split_header(header: &HeaderValue) -> Option<(Vec<u8>, Vec<u8>)> {
+    let (claims, tag) = header.to_str().ok()?.split_once('.')?;
+    BASE64URL_NOPAD.decode(claims.as_bytes()).ok().zip(BASE64URL_NOPAD.decode(tag.as_bytes()).ok())
 }
 
 /// Binds `claims` to the request's method and target. The target is decoded, because the receiver may escape more of it.
@@ -110,13 +115,16 @@ fn signed_message<B>(request: &Request<B>, claims: &[u8]) -> Vec<u8> {
 
 /// Removes the signed header from a request. If it is valid, the request then looks as if its client had connected to
 /// this node.
-pub(crate) fn accept_forwarded<B>(request: &mut Request<B>, authenticator: &Authenticator) {
+pub(crate) async fn accept_forwarded<B>(request: &mut Request<B>, authenticator: &Authenticator) {
     let Some(secret) = authenticator.group_secret() else { return };
     let Some(header) = request.headers_mut().remove(FORWARDED_HEADER) else { return };
+    if let Some((_, tag)) = split_header(&header) {
+        secret.learn_signer(&tag).await;
+    }
     let peer = request.extensions().get::<PeerAddress>().map(|peer| peer.0);
     let Some(mut client) = OriginalClient::verify(request, &header, secret, SystemTime::now()) else {
         if INVALID_SIGNATURE_LOG.lock().unwrap_or_else(PoisonError::into_inner).is_due(Instant::now()) {
-            tracing::warn!(?peer, "ignoring an invalid {FORWARDED_HEADER} header; check the clocks of the nodes");
+            tracing::warn!(?peer, "ignoring an invalid {FORWARDED_HEADER} header; check the clocks and the bucket");
         }
         return;
     };

@@ -2,7 +2,7 @@
 //! HTTP, and a tunnel for WebSockets.
 //!
 //! Credentials pass through unchanged, and the node that serves the request checks them. That node learns the client's
-//! address and listener from a header that is signed with the group's secret.
+//! address and listener from a header that is signed with the forwarding node's key.
 
 mod body;
 mod client;

@@ -331,7 +331,7 @@ fn signature_is_bound_to_the_secret_method_target_and_time() {
         let client = OriginalClient { address, ..OriginalClient::default() };
         client.write_headers(&mut request, Some(&GroupSecret::new(secret)), signed_at);
         (*request.method_mut(), *request.uri_mut()) = (method.parse().unwrap(), target.parse().unwrap());
-        accept_forwarded(&mut request, &authenticator);
+        streamcast_sys::block_on(accept_forwarded(&mut request, &authenticator)).unwrap();
         assert!(!request.headers().contains_key(FORWARDED_HEADER));
         let found = OriginalClient::of(&request, &authenticator);
         assert_eq!((found.hops, found.is_operator), (1, false));
