@@ -31,6 +31,7 @@ pub(crate) use node_admin::{BrokerStatus, ReplicationStatus, client_url};
 pub(crate) use preflight::{check_config, config_warnings};
 pub(crate) use query::local_sql_service;
 pub use replication::NodeError;
+pub(crate) use replication::etcd_access;
 pub(crate) use server::{ConfigLoader, announce, serve};
 pub use upgrade::UpgradeError;
 pub(crate) use upgrade::{UpgradeOutcome, UpgradeRequest, UpgradeStatus, answer_upgrade_check, is_upgrade_check};

@@ -10,6 +10,7 @@ import json
 import os
 import shutil
 import signal
+import ssl
 import subprocess
 import tempfile
 import time
@@ -30,6 +31,9 @@ class Member:
     def __init__(self, name: str, directory: Path, address: str = "127.0.0.1", prefix=()):
         self.name, self.directory, self.process = name, directory, None
         self.address, self.port, self.prefix = address, free_port(), prefix
+        #: Variables that override `deploy/etcd.env`.
+        self.settings: dict[str, str] = {}
+        self.tls: ssl.SSLContext | None = None
         self.endpoint, self.peer_url = f"http://{address}:{self.port}", f"http://{address}:{free_port()}"
 
     def start(self, members: list["Member"]) -> None:
@@ -40,7 +44,16 @@ class Member:
             "--initial-cluster=" + ",".join(f"{member.name}={member.peer_url}" for member in members)]
         settings = dict(line.split("=", 1) for line in SETTINGS.read_text().splitlines() if line.startswith("ETCD_"))
         with open(self.directory / f"{self.name}.log", "ab") as log:
-            self.process = subprocess.Popen([*dying_with_parent(), *self.prefix, *command], env=os.environ | settings, stdout=log, stderr=log)
+            self.process = subprocess.Popen([*dying_with_parent(), *self.prefix, *command], env=os.environ | settings | self.settings,
+                                            stdout=log, stderr=log)
+
+    def require_tls(self, authority: Path, server: tuple[Path, Path], client: tuple[Path, Path]) -> None:
+        """Makes the member serve TLS, only to clients with a certificate from `authority`. Call it before `start`."""
+        self.endpoint = self.endpoint.replace("http:", "https:")
+        self.settings |= {"ETCD_CERT_FILE": str(server[0]), "ETCD_KEY_FILE": str(server[1]),
+                          "ETCD_TRUSTED_CA_FILE": str(authority), "ETCD_CLIENT_CERT_AUTH": "true"}
+        self.tls = ssl.create_default_context(cafile=authority)
+        self.tls.load_cert_chain(*client)
 
     def kill(self) -> None:
         if self.process:
@@ -51,9 +64,12 @@ class Member:
     def freeze(self) -> None:
         self.process.send_signal(signal.SIGSTOP)
 
-    def call(self, method: str, request: dict) -> dict:
+    def call(self, method: str, request: dict, timeout_s: float = 2) -> dict:
         """Calls the JSON gateway. Returns `{}` if the member does not answer."""
-        connection = http.client.HTTPConnection(self.address, self.port, timeout=2)
+        if self.tls:
+            connection = http.client.HTTPSConnection(self.address, self.port, timeout=timeout_s, context=self.tls)
+        else:
+            connection = http.client.HTTPConnection(self.address, self.port, timeout=timeout_s)
         try:
             connection.request("POST", f"/v3/{method}", json.dumps(request))
             return json.load(connection.getresponse())
@@ -68,7 +84,19 @@ class Cluster:
         """`host` returns the address and the command prefix of the named member, if it is not on loopback."""
         self.directory = Path(tempfile.mkdtemp(prefix="etcd-"))
         self.members = [Member(f"m{index}", self.directory, *host(f"m{index}")) for index in range(size)]
-        self.endpoints = [member.endpoint for member in self.members]
+
+    @property
+    def endpoints(self) -> list[str]:
+        return [member.endpoint for member in self.members]
+
+    def require_login(self, user: str, password: str) -> None:
+        """Turns authentication on, with `user` in the role `root`."""
+        steps = [("role/add", {"name": "root"})]
+        for name in "root", user:
+            steps += [("user/add", {"name": name, "password": password}), ("user/grant", {"user": name, "role": "root"})]
+        for method, request in [*steps, ("enable", {})]:
+            answer = self.members[0].call(f"auth/{method}", request, TIMEOUT_S)
+            assert "header" in answer, (method, answer)
 
     def heal(self) -> None:
         """Starts or thaws every member, and waits until each serves linearizable reads."""

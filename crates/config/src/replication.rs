@@ -1,6 +1,7 @@
 //! The `[replication]` section of the configuration, and the settings that it rules out.
 
 use std::ops::Range;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
@@ -50,6 +51,14 @@ pub struct ReplicationConfig {
     pub max_queue_bytes: u64,
     /// Size of the log since the last checkpoint above which [`ReplicationMode::Etcd`] delays commits, in bytes.
     pub max_log_bytes: u64,
+    /// File with the password of the etcd user that the endpoints name.
+    pub etcd_password_file: Option<PathBuf>,
+    /// PEM file of CA certificates to trust for etcd, besides the system's.
+    pub etcd_ca: Option<PathBuf>,
+    /// PEM files of the client certificate for etcd and of its private key.
+    pub etcd_identity: Option<(PathBuf, PathBuf)>,
+    /// File with the secret that encrypts the log's keys in the bucket. [`ReplicationMode::Etcd`] keeps one in etcd.
+    pub log_key_file: Option<PathBuf>,
     /// All groups of the broker, including this one; empty if this group serves every stream.
     pub groups: Vec<ReplicationGroupConfig>,
 }
@@ -69,6 +78,10 @@ impl ReplicationConfig {
             trim_delay: Duration::from_secs(30),
             max_queue_bytes: 64 << 20,
             max_log_bytes: 512 << 20,
+            etcd_password_file: None,
+            etcd_ca: None,
+            etcd_identity: None,
+            log_key_file: None,
             groups: Vec::new(),
         }
     }
@@ -90,6 +103,11 @@ pub(super) struct ReplicationTomlSection {
     advertise: Option<Spanned<String>>,
     advertise_control: Option<Spanned<String>>,
     endpoints: Option<Spanned<Vec<String>>>,
+    etcd_password_file: Option<Spanned<String>>,
+    etcd_ca: Option<Spanned<String>>,
+    etcd_cert: Option<Spanned<String>>,
+    etcd_key: Option<Spanned<String>>,
+    log_key_file: Option<Spanned<String>>,
     takeover_after_s: Option<BoundedSeconds<500, 1>>,
     checkpoint_every_s: Option<BoundedSeconds<100, 1>>,
     trim_delay_s: Option<BoundedSeconds<0, 1>>,
@@ -136,9 +154,23 @@ impl ReplicationTomlSection {
             (ReplicationMode::Etcd(endpoints), Some(urls)) => *endpoints = urls.into_inner(),
             (ReplicationMode::Etcd(_), None) => return Err(missing("endpoints")),
             (_, Some(urls)) => {
-                return Err(document.invalid_value(urls.span(), "endpoints", "empty unless the mode is etcd"));
+                let error = document.invalid_value(urls.span(), "endpoints", "empty unless the mode is etcd");
+                return Err(error.without_excerpt());
             }
             (_, None) => {}
+        }
+        let is_etcd = matches!(mode, ReplicationMode::Etcd(_));
+        let etcd_path = |key, path: Option<Spanned<String>>| match path {
+            Some(path) if !is_etcd => Err(document.invalid_value(path.span(), key, "unset unless the mode is etcd")),
+            path => document.optional_path(path),
+        };
+        let etcd_identity = match (etcd_path("etcd_cert", self.etcd_cert)?, etcd_path("etcd_key", self.etcd_key)?) {
+            (Some(_), None) => return Err(missing("etcd_key")),
+            (None, Some(_)) => return Err(missing("etcd_cert")),
+            (cert, key) => cert.zip(key),
+        };
+        if is_etcd && let Some(path) = &self.log_key_file {
+            return Err(document.invalid_value(path.span(), "log_key_file", "unset, because etcd holds the secret"));
         }
         let default = ReplicationConfig::new(mode, &url);
         Ok(Some(ReplicationConfig {
@@ -153,6 +185,10 @@ impl ReplicationTomlSection {
             trim_delay: self.trim_delay_s.map_or(default.trim_delay, BoundedSeconds::get),
             max_queue_bytes: self.max_queue_bytes.map_or(default.max_queue_bytes, BoundedInt::get),
             max_log_bytes: self.max_log_bytes.map_or(default.max_log_bytes, BoundedInt::get),
+            etcd_password_file: etcd_path("etcd_password_file", self.etcd_password_file)?,
+            etcd_ca: etcd_path("etcd_ca", self.etcd_ca)?,
+            etcd_identity,
+            log_key_file: document.optional_path(self.log_key_file)?,
             groups: self.group.into_iter().map(|group| group.0.resolve(document)).collect::<Result<_, _>>()?,
             ..default
         }))

@@ -16,8 +16,8 @@ use std::io::Write as _;
 
 use serde_json::{Value, json};
 use streamcast_replication::{
-    ClaimOutcome, Follower, Group, Leader, LogBackend, LogPosition, LogSettings, NodeIdentity, RecordContent,
-    ReplicationError, check_conditional_writes,
+    ClaimOutcome, EtcdAccess, Follower, Group, Leader, LogBackend, LogPosition, LogSettings, NodeIdentity,
+    RecordContent, ReplicationError, check_conditional_writes,
 };
 use streamcast_store::ObjectStoreClient;
 
@@ -105,7 +105,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let [_, id, url, endpoints @ ..] = &arguments[..] else { return Err("usage: log_node NODE URL [ETCD]...".into()) };
     let (backend, settings) = match endpoints {
         [] => (LogBackend::Bucket, LogSettings::BUCKET),
-        _ => (LogBackend::Etcd { endpoints: endpoints.to_vec() }, LogSettings::ETCD),
+        _ => {
+            (LogBackend::Etcd(EtcdAccess { endpoints: endpoints.to_vec(), ..EtcdAccess::default() }), LogSettings::ETCD)
+        }
     };
     streamcast_sys::install_crypto_provider();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;

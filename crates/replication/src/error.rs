@@ -20,6 +20,43 @@ pub enum ReplicationError {
         /// The cause.
         reason: String,
     },
+    /// etcd refused this node's user or certificate, or has a certificate that this node does not trust.
+    #[error("cannot authenticate with etcd {reason}")]
+    #[diagnostic(
+        code(replication_etcd_denied),
+        help("Check the user in `endpoints`, its password and role, and `etcd_ca`, `etcd_cert` and `etcd_key`.")
+    )]
+    EtcdDenied {
+        /// The member and the cause.
+        reason: String,
+    },
+    /// An endpoint belongs to another etcd cluster than the group, or than another endpoint.
+    #[error("{endpoint} belongs to the etcd cluster {found}, expected {expected}")]
+    #[diagnostic(
+        code(replication_etcd_cluster_mismatch),
+        help(
+            "List only members of one cluster in `endpoints`. If you restored a current snapshot into a new cluster, \
+             stop all nodes and delete the object `etcd-cluster` below `url`."
+        )
+    )]
+    ForeignEtcdCluster {
+        /// The member's URL, without credentials.
+        endpoint: String,
+        /// Id of the member's cluster.
+        found: String,
+        /// Id of the group's cluster.
+        expected: String,
+    },
+    /// A key of the log is encrypted with a secret that this node does not have.
+    #[error("cannot decrypt {object} of the replication group")]
+    #[diagnostic(
+        code(replication_key_mismatch),
+        help("Give every node the same `log_key_file`. In etcd mode, etcd has lost its data; keep this data root.")
+    )]
+    WrongKey {
+        /// Name of the object, relative to the group's URL.
+        object: String,
+    },
     /// The leader has lost the log. The record that it was appending may have been stored.
     #[error("the leader of epoch {epoch} was fenced at slot {slot}")]
     #[diagnostic(code(replication_fenced))]
@@ -105,7 +142,7 @@ impl ReplicationError {
         match self {
             Self::Store(StoreError::AccessDenied { .. } | StoreError::BucketNotFound { .. }) => true,
             Self::Store(error) => error.is_transient(),
-            Self::Unavailable { .. } => true,
+            Self::Unavailable { .. } | Self::EtcdDenied { .. } | Self::ForeignEtcdCluster { .. } => true,
             _ => false,
         }
     }

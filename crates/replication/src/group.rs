@@ -5,7 +5,7 @@ use std::fmt;
 use std::pin::pin;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,10 +18,13 @@ use crate::checkpoint::Checkpoint;
 use crate::envelope::{CHECKSUM_KEY, EnvelopeKind, FieldReader, Header, LogTail, SealingKey};
 use crate::environment::{Environment, SystemEnvironment, random_bytes};
 use crate::error::{ReplicationError, Result};
+use crate::key_wrapping::WrappingKey;
 use crate::race_check::race_quickly;
 use crate::record::ClaimPayload;
 use crate::settings::{LogBackend, LogSettings};
-use crate::store::{BucketSlotStore, EtcdSlotStore, ObjectStore, PrefixedObjectStore, SlotStore, slot_name};
+use crate::store::{
+    BucketSlotStore, EtcdCluster, EtcdSlotStore, ObjectStore, PrefixedObjectStore, SlotStore, slot_name,
+};
 
 const DESCRIPTOR: &str = "group";
 /// Timeout of reading or writing one object other than a slot.
@@ -43,6 +46,8 @@ pub(crate) struct GroupInner {
     pub(crate) objects: Arc<dyn ObjectStore>,
     pub(crate) slots: Arc<dyn SlotStore>,
     pub(crate) keys: Mutex<BTreeMap<u64, Arc<SealingKey>>>,
+    /// Encrypts the keys in the bucket, if the group has such a key.
+    pub(crate) wrapping_key: OnceLock<WrappingKey>,
     /// The latest checkpoint that this process has read or committed.
     pub(crate) known_floor: Mutex<Option<Checkpoint>>,
     /// Monotonic time of the log's last answer.
@@ -86,10 +91,12 @@ impl Group {
                 let slots = BucketSlotStore::new(Arc::clone(&objects));
                 Self::open_with(objects, "bucket", |_| Ok(slots), environment, settings, expected).await
             }
-            LogBackend::Etcd { endpoints } => {
-                let members = EtcdSlotStore::parse_endpoints(endpoints)?;
-                let slots = |id| EtcdSlotStore::new(members, id);
-                Self::open_with(objects, "etcd", slots, environment, settings, expected).await
+            LogBackend::Etcd(access) => {
+                let cluster = Arc::new(EtcdCluster::new(access)?);
+                let slots = |id| Ok(EtcdSlotStore::new(Arc::clone(&cluster), id));
+                let group = Self::open_with(objects, "etcd", slots, environment, settings, expected).await?;
+                group.bind_to_etcd(&EtcdSlotStore::new(cluster, group.id())).await?;
+                Ok(group)
             }
         }
     }
@@ -145,6 +152,7 @@ impl Group {
             objects,
             slots: Arc::new(slots(id)?),
             keys: Mutex::default(),
+            wrapping_key: OnceLock::new(),
             known_floor: Mutex::default(),
             last_answer_us: AtomicU64::new(environment.now().as_micros() as u64),
             environment,

@@ -1,7 +1,9 @@
 //! The keys that seal transactions and checkpoints.
 //!
 //! Stores keep deleted bytes in their files for a while. Deleting the key of trimmed slots makes those unreadable.
+//! With a [`WrappingKey`], the bucket holds new keys only in encrypted form.
 
+use std::path::Path;
 use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
@@ -10,13 +12,36 @@ use streamcast_store::PutOutcome;
 use crate::envelope::SealingKey;
 use crate::environment::random_bytes;
 use crate::error::{ReplicationError, Result};
-use crate::group::Group;
+use crate::group::{Group, OBJECT_TIMEOUT, timeout};
+use crate::key_wrapping::{WRAPPED_KEY_BYTES, WrappingKey};
 use crate::store::{delete_numbered, numbered_name};
 
 const DIRECTORY: &str = "keys";
 const MAX_CACHED_KEYS: usize = 3;
 
 impl Group {
+    /// Wraps new keys with the secret in `key_file`, if one is given, and checks that the latest stored key is usable.
+    /// Call it before following the log. A group in etcd takes its secret from there and ignores the file.
+    ///
+    /// # Errors
+    /// [`ReplicationError::WrongKey`]; or if the file is unusable or a request fails.
+    pub async fn unlock_keys(&self, key_file: Option<&Path>) -> Result<()> {
+        if let Some(path) = key_file {
+            let key = WrappingKey::read(path)?;
+            self.inner.wrapping_key.get_or_init(|| key);
+        }
+        if let Some(latest) = self.list_keys().await?.into_iter().max() {
+            self.read_key(latest).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the ids of the stored keys.
+    pub(crate) async fn list_keys(&self) -> Result<Vec<u64>> {
+        let names = timeout(self.environment(), OBJECT_TIMEOUT, self.inner.objects.list(DIRECTORY)).await?;
+        Ok(names.iter().filter_map(|name| name.rsplit_once('/')?.1.parse().ok()).collect())
+    }
+
     /// Returns a key that must exist.
     pub(crate) async fn key(&self, id: u64) -> Result<Arc<SealingKey>> {
         if let Some(key) = self.cached_key(id) {
@@ -31,7 +56,12 @@ impl Group {
             return Ok(key);
         }
         let bytes = random_bytes(self.environment());
-        match self.put_object(&numbered_name(DIRECTORY, id), None, Bytes::copy_from_slice(&bytes)).await? {
+        let name = numbered_name(DIRECTORY, id);
+        let stored = match self.inner.wrapping_key.get() {
+            Some(wrapping_key) => wrapping_key.wrap(&name, &bytes, random_bytes(self.environment())),
+            None => bytes.to_vec(),
+        };
+        match self.put_object(&name, None, Bytes::from(stored)).await? {
             PutOutcome::Written => Ok(self.cache_key(id, &bytes)),
             // A deposed leader can race with its successor's trimming. Its next append reports that it is fenced.
             PutOutcome::Conflict => self
@@ -49,8 +79,14 @@ impl Group {
     async fn read_key(&self, id: u64) -> Result<Option<Arc<SealingKey>>> {
         let name = numbered_name(DIRECTORY, id);
         let Some(bytes) = self.get_object(&name).await? else { return Ok(None) };
-        let bytes = bytes[..].try_into().map_err(|_| ReplicationError::corrupt(&name)("wrong length"))?;
-        Ok(Some(self.cache_key(id, bytes)))
+        let key = match bytes.len() {
+            WRAPPED_KEY_BYTES => {
+                let opened = self.inner.wrapping_key.get().and_then(|wrapping_key| wrapping_key.open(&name, &bytes));
+                opened.ok_or(ReplicationError::WrongKey { object: name })?
+            }
+            _ => bytes[..].try_into().map_err(|_| ReplicationError::corrupt(&name)("wrong length"))?,
+        };
+        Ok(Some(self.cache_key(id, &key)))
     }
 
     fn cached_key(&self, id: u64) -> Option<Arc<SealingKey>> {

@@ -1,5 +1,6 @@
 //! The choice of backend, and the protocol's timers and size limits.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The store that holds a group's slots. Keys, checkpoints and the floor are always in the bucket.
@@ -8,10 +9,20 @@ pub enum LogBackend {
     /// One object per slot in the group's bucket.
     Bucket,
     /// One key per slot in an etcd cluster that is used for nothing else, because trimming compacts its history.
-    Etcd {
-        /// Client URLs of the members, such as `http://10.0.0.1:2379`.
-        endpoints: Vec<String>,
-    },
+    Etcd(EtcdAccess),
+}
+
+/// The addresses of an etcd cluster, and the credentials for it. The files are read again after a denial.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EtcdAccess {
+    /// Client URLs of the members, such as `https://user:password@10.0.0.1:2379`.
+    pub endpoints: Vec<String>,
+    /// File with the password of a user whose URL has none.
+    pub password_file: Option<PathBuf>,
+    /// PEM file of CA certificates to trust, besides the system's.
+    pub ca: Option<PathBuf>,
+    /// PEM files of the client certificate and of its private key.
+    pub identity: Option<(PathBuf, PathBuf)>,
 }
 
 /// Timers and size limits of the protocol. They affect availability and cost, never safety.

@@ -1,4 +1,4 @@
-//! The id and addresses that a node writes into its claim.
+//! The id and addresses that a node writes into its claim, and its credentials for etcd.
 //!
 //! An id is `NAME/ROOT` or `NAME/ROOT/async`. It distinguishes data roots, because a journal that was replaced cannot
 //! continue its predecessor's term. The address is the node's URL, then a space and its control URL if it has one.
@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 
 use streamcast_config::{ReplicationConfig, ReplicationMode};
-use streamcast_replication::NodeIdentity;
+use streamcast_replication::{EtcdAccess, NodeIdentity};
 
 /// Ends the id of a node in async mode, whose successor must skip offsets unless it released the log.
 const ASYNC_SUFFIX: &str = "/async";
@@ -36,6 +36,17 @@ impl AdvertisedUrls {
         let mut urls = node.address.split(' ').map(str::to_owned);
         Self { url: urls.next().unwrap_or_default(), control_url: urls.next() }
     }
+}
+
+/// Returns the endpoints and credentials of a group in etcd mode.
+pub(crate) fn etcd_access(config: &ReplicationConfig) -> Option<EtcdAccess> {
+    let ReplicationMode::Etcd(endpoints) = &config.mode else { return None };
+    Some(EtcdAccess {
+        endpoints: endpoints.clone(),
+        password_file: config.etcd_password_file.clone(),
+        ca: config.etcd_ca.clone(),
+        identity: config.etcd_identity.clone(),
+    })
 }
 
 fn host_name() -> String {

@@ -18,7 +18,7 @@ mod startup;
 mod state;
 
 pub use error::NodeError;
-pub(crate) use identity::AdvertisedUrls;
+pub(crate) use identity::{AdvertisedUrls, etcd_access};
 pub(crate) use node::{NodeEvent, ReplicationNode};
 pub(crate) use router::NodeRouter;
 pub(crate) use startup::{NodeOptions, open_replicated_journal};

@@ -78,6 +78,7 @@ pub(crate) fn open_replicated_journal(
     let client = ObjectStoreClient::new(store_config(config));
     let expected = known.map(|id| id.parse().unwrap_or_default());
     let group = runtime.block_on(Group::open(client, &replication.url, &backend, log_settings, expected))?;
+    runtime.block_on(group.unlock_keys(replication.log_key_file.as_deref()))?;
     let mut membership =
         GroupMembership { url: replication.url.clone(), group: group.id().to_string(), ..stored.unwrap_or_default() };
     if is_joining {
@@ -122,9 +123,9 @@ pub(crate) fn open_replicated_journal(
 }
 
 fn log_settings(config: &ReplicationConfig) -> (LogBackend, LogSettings) {
-    let (backend, defaults) = match &config.mode {
-        ReplicationMode::Etcd(endpoints) => (LogBackend::Etcd { endpoints: endpoints.clone() }, LogSettings::ETCD),
-        ReplicationMode::Async | ReplicationMode::Bucket => (LogBackend::Bucket, LogSettings::BUCKET),
+    let (backend, defaults) = match identity::etcd_access(config) {
+        Some(access) => (LogBackend::Etcd(access), LogSettings::ETCD),
+        None => (LogBackend::Bucket, LogSettings::BUCKET),
     };
     let claim_after = config.takeover_after.unwrap_or(defaults.claim_after);
     let settings = LogSettings {

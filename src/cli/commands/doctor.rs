@@ -3,6 +3,7 @@
 mod bucket;
 mod cpu;
 mod disk;
+mod etcd;
 mod host;
 mod kernel;
 mod limits;
@@ -20,7 +21,7 @@ use crate::cli::help::examples;
 use crate::cli::options::CpuCoreArgs;
 use crate::cli::print::print_stdout;
 
-/// Check the kernel, limits, cores, network, disk and buckets
+/// Check the kernel, limits, cores, network, disk, buckets and etcd
 ///
 /// Each finding is ok, warn (the broker runs slower or with less capacity) or fail (it cannot run, or is not durable).
 /// Exits with 1 if a check fails. Writes and deletes a small file in the data root and a small object in each

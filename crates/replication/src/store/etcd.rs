@@ -3,105 +3,37 @@
 //! The key `head` is rewritten with every slot, so its version is the number of the last slot. An append is one
 //! transaction that requires that version to be the previous slot, so a trimmed slot cannot be written again.
 
-use std::error::Error;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+mod binding;
+mod cluster;
+mod inspection;
+mod member;
+
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use data_encoding::BASE64;
-use reqwest::Url;
-use serde::Deserialize;
 use serde_json::{Value, json};
 use streamcast_store::PutOutcome;
 use uuid::Uuid;
 
+pub(crate) use self::cluster::EtcdCluster;
+pub use self::inspection::{EtcdMemberState, inspect_etcd};
+use self::member::{GatewayResponse, KeyValue};
 use super::slots::{SlotStore, slot_name};
 use crate::error::{ReplicationError, Result};
 
-/// Limits the requests of a trim. The protocol cancels appends and reads sooner.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// gRPC status `OUT_OF_RANGE`, with which etcd refuses to compact a revision twice.
-const ALREADY_COMPACTED: u32 = 11;
+/// Start of the keys of all groups.
+const KEY_PREFIX: &str = "streamcast/";
 
 pub(crate) struct EtcdSlotStore {
-    client: reqwest::Client,
-    members: Vec<Url>,
-    /// Number of member switches so far, which selects the member in use.
-    switches: AtomicUsize,
+    cluster: Arc<EtcdCluster>,
     prefix: String,
 }
 
-/// The fields in use of all responses. The gateway omits default values, and sends 64-bit integers as strings.
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct GatewayResponse {
-    header: Option<ResponseHeader>,
-    succeeded: bool,
-    kvs: Vec<KeyValue>,
-    responses: Vec<TransactionResponse>,
-    code: u32,
-    message: String,
-}
-
-#[derive(Deserialize)]
-struct ResponseHeader {
-    revision: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct TransactionResponse {
-    response_range: Option<GatewayResponse>,
-}
-
-#[derive(Deserialize)]
-struct KeyValue {
-    #[serde(default)]
-    value: String,
-    version: String,
-}
-
-/// Switches to the next member when a request fails or is cancelled, which is how a frozen member is left.
-struct FailoverGuard<'a> {
-    switches: &'a AtomicUsize,
-    switches_at_start: usize,
-    is_answered: bool,
-}
-
-impl Drop for FailoverGuard<'_> {
-    fn drop(&mut self) {
-        if !self.is_answered {
-            // Concurrent requests that fail on the same member switch only once.
-            let _ =
-                self.switches.compare_exchange(self.switches_at_start, self.switches_at_start + 1, Relaxed, Relaxed);
-        }
-    }
-}
-
 impl EtcdSlotStore {
-    pub(crate) fn parse_endpoints(endpoints: &[String]) -> Result<Vec<Url>> {
-        if endpoints.is_empty() {
-            return Err(ReplicationError::InvalidBackend { reason: "no etcd endpoints".to_owned() });
-        }
-        let parse = |endpoint: &String| {
-            Url::parse(endpoint).ok().filter(|url| matches!(url.scheme(), "http" | "https")).ok_or_else(|| {
-                ReplicationError::InvalidBackend { reason: format!("etcd endpoint {endpoint:?} is not an HTTP URL") }
-            })
-        };
-        endpoints.iter().map(parse).collect()
-    }
-
-    pub(crate) fn new(members: Vec<Url>, group: Uuid) -> Result<Self> {
-        let invalid = |error: &dyn Error| ReplicationError::InvalidBackend { reason: root_cause(error) };
-        let client = reqwest::Client::builder()
-            .use_preconfigured_tls(streamcast_sys::tls_client_config(None).map_err(|error| invalid(&error))?)
-            .redirect(reqwest::redirect::Policy::none())
-            .no_proxy()
-            .timeout(REQUEST_TIMEOUT)
-            .build()
-            .map_err(|error| invalid(&error))?;
-        Ok(Self { client, members, switches: AtomicUsize::new(0), prefix: format!("streamcast/{group}/") })
+    pub(crate) fn new(cluster: Arc<EtcdCluster>, group: Uuid) -> Self {
+        Self { cluster, prefix: format!("{KEY_PREFIX}{group}/") }
     }
 
     fn key(&self, name: &str) -> String {
@@ -109,21 +41,23 @@ impl EtcdSlotStore {
     }
 
     async fn call(&self, method: &str, request: Value) -> Result<GatewayResponse> {
-        let switches_at_start = self.switches.load(Relaxed);
-        let mut guard = FailoverGuard { switches: &self.switches, switches_at_start, is_answered: false };
-        let mut url = self.members[switches_at_start % self.members.len()].clone();
-        url.set_path(&format!("/v3/kv/{method}"));
-        let failed = |cause: String| unavailable(&format!("{}: {cause}", url.origin().ascii_serialization()));
-        let send = async {
-            let response = self.client.post(url.clone()).body(request.to_string()).send().await?;
-            Ok((response.status(), response.bytes().await?))
-        };
-        let (status, body) = send.await.map_err(|error: reqwest::Error| failed(root_cause(&error.without_url())))?;
-        let response: GatewayResponse = streamcast_proto::json::deserialize(&body[..]).unwrap_or_default();
-        // Without the header, the response is not from etcd, and must not be taken for a missing key.
-        guard.is_answered = (status.is_success() && response.header.is_some())
-            || (method == "compaction" && response.code == ALREADY_COMPACTED);
-        if guard.is_answered { Ok(response) } else { Err(failed(format!("{status} {}", response.message))) }
+        self.cluster.call(method, &request).await
+    }
+
+    /// Returns the value of a key, which becomes `value` if it has none.
+    async fn get_or_create(&self, name: &str, value: &[u8]) -> Result<Vec<u8>> {
+        let mut stored = self.get(name).await?;
+        if stored.is_none() {
+            let key = self.key(name);
+            let request = json!({
+                "compare": [{"key": key, "target": "VERSION", "result": "EQUAL", "version": "0"}],
+                "success": [{"request_put": {"key": key, "value": BASE64.encode(value)}}],
+            });
+            self.call("txn", request).await?;
+            stored = self.get(name).await?;
+        }
+        let decoded = stored.and_then(|stored| BASE64.decode(stored.value.as_bytes()).ok());
+        decoded.ok_or_else(|| unavailable("sent no valid value"))
     }
 
     /// Reads a key. Range requests are linearizable by default.
@@ -176,18 +110,14 @@ impl SlotStore for EtcdSlotStore {
     }
 
     fn replica_count(&self) -> usize {
-        self.members.len()
+        self.cluster.member_count()
     }
 
     fn switch_replica(&self) {
-        self.switches.fetch_add(1, Relaxed);
+        self.cluster.switch_member();
     }
 }
 
 fn unavailable(cause: &str) -> ReplicationError {
-    ReplicationError::Unavailable { reason: format!("etcd {}", cause.trim_end()) }
-}
-
-fn root_cause(error: &dyn Error) -> String {
-    std::iter::successors(Some(error), |error| (*error).source()).last().map(ToString::to_string).unwrap_or_default()
+    ReplicationError::Unavailable { reason: format!("etcd {cause}") }
 }

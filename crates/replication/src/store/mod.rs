@@ -6,7 +6,8 @@ mod objects;
 mod slots;
 
 pub use bucket::BucketSlotStore;
-pub(crate) use etcd::EtcdSlotStore;
+pub(crate) use etcd::{EtcdCluster, EtcdSlotStore};
+pub use etcd::{EtcdMemberState, inspect_etcd};
 pub use objects::ObjectStore;
 pub(crate) use objects::{PrefixedObjectStore, delete_numbered, numbered_name};
 pub use slots::SlotStore;

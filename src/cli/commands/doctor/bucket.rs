@@ -33,7 +33,7 @@ pub(super) fn check(config: &BrokerConfig) -> Vec<DoctorCheckResult> {
         .chain(config.published.as_deref())
         .filter(|location| is_s3_uri(location))
         .collect();
-    if locations.is_empty() {
+    if locations.is_empty() && config.replication.is_none() {
         return Vec::new();
     }
     let mut settings = store_config(config);
@@ -50,6 +50,7 @@ pub(super) fn check(config: &BrokerConfig) -> Vec<DoctorCheckResult> {
         let mut results = all.await;
         if let Some(replication) = &config.replication {
             results.push(check_race(&store, &replication.url).await);
+            results.extend(super::etcd::check(&store, replication).await);
         }
         results
     };
