@@ -51,6 +51,9 @@ startupTimeoutSeconds: 600
 # Must exceed stop_timeout_s in `config` (default 10 s).
 terminationGracePeriodSeconds: 30
 
+# An existing service account, such as one with an IAM role for S3. Default: that of the namespace.
+serviceAccountName: ""
+
 # Extra environment variables, such as S3 credentials, in the format of a container's `env`.
 env: []
 podAnnotations: {}

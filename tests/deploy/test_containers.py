@@ -34,6 +34,13 @@ def serving(args: list, home):
             process.kill()
 
 
+@pytest.mark.parametrize("account", [None, "s3-writer"])
+def test_chart_sets_the_service_account(account):
+    values = ["--set", f"serviceAccountName={account}"] if account else []
+    objects = {each["kind"]: each for each in yaml.safe_load_all(run("helm", "template", "test", DEPLOY / "helm", *values))}
+    assert objects["StatefulSet"]["spec"]["template"]["spec"].get("serviceAccountName") == account
+
+
 @pytest.mark.parametrize("values", VALUES, ids=["default", "insecure", "tls"])
 def test_chart_passes_lint_and_its_broker_answers_the_probes(values, tmp_path):
     run("helm", "lint", "--strict", DEPLOY / "helm", *values)

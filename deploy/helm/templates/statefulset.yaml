@@ -17,6 +17,9 @@ spec:
         checksum/config: {{ .Values.config | sha256sum | quote }}
         {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
+      {{- with .Values.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       automountServiceAccountToken: false
       # Service links would define STREAMCAST_* variables.
       enableServiceLinks: false
