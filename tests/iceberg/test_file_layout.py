@@ -33,8 +33,8 @@ class FileLayout(AsyncCase):
         return broker
 
     def ingest(self, broker: LakeBroker, rows: pa.Table) -> None:
-        pq.write_table(rows, broker.home / "rows.parquet", "--again")
-        self.run_command(broker, "ingest", "s", broker.home / "rows.parquet")
+        pq.write_table(rows, broker.home / "rows.parquet")
+        self.run_command(broker, "ingest", "s", broker.home / "rows.parquet", "--again")
 
     def table(self, broker: LakeBroker) -> StaticTable:
         self.run_command(broker, "maintain", "s")
@@ -46,6 +46,19 @@ class FileLayout(AsyncCase):
     def assert_sorted(self, path: str) -> None:
         rows = pq.read_table(path, columns=["symbol", "litelink_offset"])
         self.assertTrue(rows.equals(rows.sort_by([("symbol", "ascending"), ("litelink_offset", "ascending")])))
+
+    async def test_files_have_only_encodings_that_every_spark_reads(self):
+        columns = {"id": {"type": "integer"}, "small": {"type": "integer", "format": "int32"}, "at": {"type": "string", "format": "date-time"}}
+        columns |= {"price": {"type": "number"}, "name": {"type": "string"}, "even": {"type": "boolean"}}
+        broker = self.create(columns)
+        ids = range(2000)
+        values = [ids, pa.array(ids, pa.int32()), pa.array(ids, pa.timestamp("us", "UTC"))]
+        values += [[i / 7 for i in ids], list(map(str, ids)), [i % 2 == 0 for i in ids]]
+        self.ingest(broker, pa.table(dict(zip(columns, values, strict=True))))
+        [path] = self.files(self.table(broker))
+        group = pq.read_metadata(path).row_group(0)
+        # RLE is that of the definition levels.
+        self.assertLessEqual({name for i in range(group.num_columns) for name in group.column(i).encodings}, {"PLAIN", "RLE", "RLE_DICTIONARY"})
 
     async def test_compaction_sorts_across_row_groups(self):
         broker = self.create({"id": {"type": "integer"}, "symbol": {"type": "string"}}, "--sort-by", "symbol", lake="compact_min_files = 3")

@@ -4,7 +4,7 @@ use parquet::basic::{ConvertedType, Encoding, Type};
 use parquet::file::metadata::{ParquetMetaData, RowGroupMetaData};
 use parquet::file::statistics::Statistics;
 
-use crate::codec::writer::encodings::{deltas_fit_i32, is_written_by_us};
+use crate::codec::writer::encodings::is_written_by_us;
 
 /// Row groups that must be read together because their offset ranges overlap: a single group, or all groups of a
 /// sorted file.
@@ -57,6 +57,11 @@ pub(crate) fn can_skip(metadata: &ParquetMetaData, group: usize) -> bool {
         Some(Statistics::Int32(known)) => deltas_fit_i32(known.min_opt().copied(), known.max_opt().copied()),
         _ => chunk.column_type() == Type::INT64,
     })
+}
+
+/// Whether `max - min` fits in an `i32`; true if there are no values.
+fn deltas_fit_i32(min: Option<i32>, max: Option<i32>) -> bool {
+    min.zip(max).is_none_or(|(min, max)| max.checked_sub(min).is_some())
 }
 
 /// Approximate fixed memory of one column decoder in bytes, measured with 1,000 columns.

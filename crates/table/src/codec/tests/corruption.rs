@@ -66,18 +66,14 @@ fn deep_nesting_round_trips_up_to_the_limit() {
 }
 
 #[test]
-fn wrapping_i32_deltas_are_read_from_the_middle() {
+fn wrapping_i32_values_are_read_from_the_middle() {
     let directory = tempfile::tempdir().expect("a directory");
     let layout = TableLayout::new(&schema(r#"{"a":{"type":"integer","format":"int32"}}"#)).expect("a layout");
-    // Start the wrapping values either inside or after the sample that chooses the encoding.
-    for sequential_rows in [0, 20_000] {
-        let number = |i: i32| if i < sequential_rows { i } else { i.wrapping_mul(1_640_531_527) };
-        let rows = test_rows(0, (0..30_000).map(|i| format!("{{\"a\":{}}}", number(i))));
-        let file = seal(&layout, directory.path(), &ParquetWriteOptions::new(&[]), &rows);
-        assert_same(&read_file(&layout, &file, 29_000, i64::MAX), &rows[29_000..]);
-        let opened = ParquetFile::open(ParquetSource::from_path(path(&file)).expect("opens"), &layout).expect("opens");
-        assert_eq!(plan::can_skip(opened.metadata(), 0), sequential_rows == 0);
-    }
+    let rows = test_rows(0, (0..30_000).map(|i: i32| format!("{{\"a\":{}}}", i.wrapping_mul(1_640_531_527))));
+    let file = seal(&layout, directory.path(), &ParquetWriteOptions::new(&[]), &rows);
+    assert_same(&read_file(&layout, &file, 29_000, i64::MAX), &rows[29_000..]);
+    let opened = ParquetFile::open(ParquetSource::from_path(path(&file)).expect("opens"), &layout).expect("opens");
+    assert!(plan::can_skip(opened.metadata(), 0));
 }
 
 #[test]

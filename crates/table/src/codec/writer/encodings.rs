@@ -3,15 +3,17 @@
 //! Dictionary encoding makes high-cardinality columns larger and dominates their encoding time, so it is only enabled
 //! where the sample repeats enough. A wrong guess is harmless: the writer falls back when a dictionary outgrows its
 //! page.
+//!
+//! Values are only ever plain or dictionary-encoded. Before Iceberg 1.10, Spark's default reader refuses any other encoding.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
-use arrow::array::{Array, ArrayRef, AsArray as _, Int32Array, RecordBatch};
+use arrow::array::{Array, ArrayRef, AsArray as _, RecordBatch};
 use arrow::datatypes::{
     DataType, Decimal128Type, FieldRef, Float32Type, Float64Type, Int32Type, Int64Type, TimeUnit,
     TimestampMicrosecondType,
 };
-use parquet::basic::{Compression, Encoding, ZstdLevel};
+use parquet::basic::{Compression, ZstdLevel};
 use parquet::file::metadata::{ParquetMetaData, SortingColumn};
 use parquet::file::properties::{
     DEFAULT_DATA_PAGE_ROW_COUNT_LIMIT, EnabledStatistics, WriterProperties, WriterVersion,
@@ -63,20 +65,9 @@ pub(crate) fn properties(first: &RecordBatch, sorted_by: &[usize]) -> WriterProp
         .set_created_by(format!("{CREATED_BY} {}", env!("CARGO_PKG_VERSION")));
     let first = first.slice(0, first.num_rows().min(SAMPLE_ROWS));
     for (field, values) in first.schema_ref().fields().iter().zip(first.columns()) {
-        // Offsets and timestamps increase in small steps, so delta encoding beats a dictionary.
+        // Offsets and timestamps increase in small steps, so they compress better without a dictionary.
         let rising = [OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&field.name().as_str());
         let path = ColumnPath::from(vec![field.name().clone()]);
-        // Delta-encode an `i32` column only if its deltas fit in 32 bits. Otherwise the encoding saves nothing and the
-        // Parquet reader cannot skip rows.
-        let is_narrow =
-            |numbers: &Int32Array| deltas_fit_i32(numbers.iter().flatten().min(), numbers.iter().flatten().max());
-        // Parquet stores timestamps, and decimals of 10 to 18 digits, as INT64.
-        let is_int64 =
-            matches!(field.data_type(), DataType::Int64 | DataType::Timestamp(..) | DataType::Decimal128(10..=18, _));
-        if is_int64 || values.as_primitive_opt().is_some_and(is_narrow) {
-            // Prefer delta to plain encoding for integer Parquet columns: it is usually smaller and never much larger.
-            builder = builder.set_column_encoding(path.clone(), Encoding::DELTA_BINARY_PACKED);
-        }
         if rising || !benefits_from_dictionary(values) {
             builder = builder.set_column_dictionary_enabled(path, false);
         }
@@ -87,11 +78,6 @@ pub(crate) fn properties(first: &RecordBatch, sorted_by: &[usize]) -> WriterProp
 /// Whether the footer's `created_by` field names streamcast-uring.
 pub(crate) fn is_written_by_us(metadata: &ParquetMetaData) -> bool {
     metadata.file_metadata().created_by().is_some_and(|writer| writer.starts_with(CREATED_BY))
-}
-
-/// Whether `max - min` fits in an `i32`; true if there are no values.
-pub(crate) fn deltas_fit_i32(min: Option<i32>, max: Option<i32>) -> bool {
-    min.zip(max).is_none_or(|(min, max)| max.checked_sub(min).is_some())
 }
 
 /// Returns the width in bytes of the widest fixed-size binary field, including nested fields.
@@ -277,14 +263,5 @@ mod tests {
             [batch(1), wide].map(|first| properties(&first, &[]).statistics_truncate_length()),
             [Some(64), Some(80)]
         );
-    }
-
-    #[test]
-    fn integers_fall_back_to_delta_encoding() {
-        let properties = properties(&batch(1), &[]);
-        let encoding = |name: &str| properties.encoding(&ColumnPath::from(vec![name.to_owned()]));
-        assert_eq!(encoding(OFFSET_COLUMN), Some(Encoding::DELTA_BINARY_PACKED));
-        assert_eq!(encoding("number"), Some(Encoding::DELTA_BINARY_PACKED));
-        assert_eq!(encoding("price"), None);
     }
 }
