@@ -95,6 +95,22 @@ class LocalCatalog(CatalogCase):
             query = 'SELECT count(*) FROM (FROM broker.logs."t-v1" UNION ALL BY NAME FROM broker.logs."t-v2")'
             self.assertEqual(db.sql(query).fetchall(), [(5,)])
 
+    async def test_each_table_keeps_its_uuid_through_its_first_commit(self):
+        with LakeBroker(lake="") as broker:
+            catalog = RestCatalog("broker", uri=endpoint(broker))
+            whole = catalog.load_table("streams.t").metadata.table_uuid
+            await broker.publish(0, 3)
+            self.run_command(broker, *log_ending_commands(broker)["migrate"])
+
+            def uuids() -> list:
+                return [catalog.load_table(name).metadata.table_uuid for name in ("streams.t", "logs.t-v1", "logs.t-v2")]
+
+            before = uuids()
+            self.assertEqual((before[0], len(set(before)), uuids()), (whole, 3, before))
+            await broker.publish(3, 2)
+            self.run_command(broker, "flush", "t")
+            self.assertEqual((ids(catalog, "logs", "t-v2"), uuids()), ([3, 4], before))
+
     async def test_a_lost_table_is_an_error_and_not_empty(self):
         with LakeBroker(lake="maintain = false") as broker:
             await broker.publish(0, 3)

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde_json::Value;
 use streamcast_proto::json;
 use streamcast_table::{IcebergTable, StreamMetadata, StreamTable, TableError, log_number};
+use uuid::Uuid;
 
 use super::TableMaintenanceService;
 use crate::maintenance::error::MaintenanceError;
@@ -46,13 +47,8 @@ impl TableMaintenanceService {
         stream: &str,
     ) -> Result<Option<(Option<String>, Bytes)>, MaintenanceError> {
         let metadata = self.required_metadata(stream)?;
-        if let [(number, location)] = &log_locations(&metadata)[..] {
-            let Some((uri, json)) = self.log_table_metadata(journal_id, stream, *number)? else { return Ok(None) };
-            let corrupt =
-                |error: serde_json::Error| TableError::Corrupt { uri: location.clone(), reason: error.to_string() };
-            let mut document: Value = json::deserialize(&json).map_err(corrupt)?;
-            document["table-uuid"] = metadata.stream_id.into();
-            return Ok(Some((uri, document.to_string().into())));
+        if let [(_, location)] = &log_locations(&metadata)[..] {
+            return self.table_metadata(journal_id, location, &metadata.stream_id).map(Some);
         }
         let Some(table) = StreamTable::plan(&metadata) else { return Ok(None) };
         let state = self.context.stream(journal_id);
@@ -62,6 +58,7 @@ impl TableMaintenanceService {
 
     /// Returns the URI and JSON of the current Iceberg metadata of the log `number`, or `None` if there is no such log.
     /// A live log gets its table with the first commit; until then it has the metadata of an empty table, and no URI.
+    /// The UUID derives from the stream's id and `number`, so that commit does not change it.
     ///
     /// # Errors
     /// Fails if the stream metadata or the table cannot be read, or a table with rows is missing.
@@ -71,21 +68,37 @@ impl TableMaintenanceService {
         stream: &str,
         number: u64,
     ) -> Result<Option<(Option<String>, Bytes)>, MaintenanceError> {
-        let Some((_, location)) =
-            log_locations(&self.required_metadata(stream)?).into_iter().find(|log| log.0 == number)
-        else {
+        let metadata = self.required_metadata(stream)?;
+        let Some((_, location)) = log_locations(&metadata).into_iter().find(|log| log.0 == number) else {
             return Ok(None);
         };
+        let stream_id = Uuid::parse_str(&metadata.stream_id).unwrap_or_default();
+        let uuid = Uuid::from_u128(stream_id.as_u128() ^ u128::from(number));
+        self.table_metadata(journal_id, &location, &uuid.to_string()).map(Some)
+    }
+
+    /// Returns the URI and JSON of the metadata of the table at `location`, with `uuid` in place of its own.
+    fn table_metadata(
+        &self,
+        journal_id: u32,
+        location: &str,
+        uuid: &str,
+    ) -> Result<(Option<String>, Bytes), MaintenanceError> {
         // Checked first, so that a first commit during the read is not taken for a missing table.
         let unpublished = self.context.stream(journal_id).filter(|state| {
             state.location == location
                 && state.view(&self.context.catalog).is_ok_and(|view| view.files.iter().all(|file| !file.published))
         });
-        match (self.block_on(IcebergTable::open_for_read(self.store(), &location))?, unpublished) {
-            (Some(table), _) => Ok(Some((Some(table.metadata_uri()), table.metadata_json()?))),
-            (None, Some(state)) => Ok(Some((None, state.table_spec()?.metadata_json()?))),
-            (None, None) => Err(TableError::NotFound { location }.into()),
-        }
+        let (uri, json) = match (self.block_on(IcebergTable::open_for_read(self.store(), location))?, unpublished) {
+            (Some(table), _) => (Some(table.metadata_uri()), table.metadata_json()?),
+            (None, Some(state)) => (None, state.table_spec()?.metadata_json()?),
+            (None, None) => return Err(TableError::NotFound { location: location.to_owned() }.into()),
+        };
+        let corrupt =
+            |error: serde_json::Error| TableError::Corrupt { uri: location.to_owned(), reason: error.to_string() };
+        let mut document: Value = json::deserialize(&json).map_err(corrupt)?;
+        document["table-uuid"] = uuid.into();
+        Ok((uri, document.to_string().into()))
     }
 
     fn required_metadata(&self, stream: &str) -> Result<StreamMetadata, MaintenanceError> {
