@@ -159,10 +159,3 @@ class Failover(RelayTestCase):
         self.assertEqual((await until_closed(peer))[1].code, 1013)
         await self.publish(origin, 4, 2)
         self.assertEqual(offsets(await self.frames_of(other, 2, "?offset=4")), [4, 5])
-
-    async def test_number_of_streams_is_limited(self):
-        names = [f"s{number}" for number in range(4096)]
-        relay = await self.relay("ws://127.0.0.1:1", section={"streams": [*names, "*"]}, log="error")
-        with self.assertRaisesRegex(Closed, "^1013"):
-            await relay.attach("r")
-        self.assertEqual(await self.metric(relay, "relay_refused_streams_total"), 1)

@@ -35,6 +35,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Number of times that a control API request is retried after a connection failure.
 const MAX_RETRIES: usize = 4;
 
+/// Maximum number of unused connections that a client keeps.
+const MAX_IDLE_CONNECTIONS: usize = 16;
+
 /// Optimistic concurrency condition of a control API change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RevisionPrecondition {
@@ -86,7 +89,7 @@ impl ControlApiResponse {
     }
 }
 
-/// Client for a broker's HTTP control and admin APIs. Clones share one keep-alive connection.
+/// Client for a broker's HTTP control and admin APIs. Clones share their keep-alive connections.
 ///
 /// The client connects directly: it ignores proxy environment variables and does not follow redirects.
 #[derive(Debug, Clone)]
@@ -124,6 +127,11 @@ impl ControlApiClient {
         Self::build(with_read_timeout(), address, trust)
     }
 
+    /// Returns a client for `address`, on the same broker, that shares this one's connections.
+    pub(crate) fn with_address(&self, address: StreamAddress) -> Self {
+        Self { address, has_idle_connection: Arc::new(AtomicBool::new(true)), ..self.clone() }
+    }
+
     fn build(builder: ClientBuilder, address: StreamAddress, trust: &TlsTrustStore) -> Result<Self, ClientError> {
         #[cfg(unix)]
         let builder = match address.unix_socket() {
@@ -144,7 +152,7 @@ impl ControlApiClient {
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
             .retry(reqwest::retry::never())
-            .pool_max_idle_per_host(1)
+            .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
             .pool_idle_timeout(None)
             .build()
             .map_err(|error| tls_error(TlsError::Other(root_cause(&error).to_string())))?;

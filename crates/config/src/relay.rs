@@ -29,6 +29,10 @@ pub struct RelayConfig {
     pub ca: Option<PathBuf>,
     /// Time without a message after which the next server is tried.
     pub timeout: Duration,
+    /// Maximum number of streams that are subscribed to on request.
+    pub max_streams: u32,
+    /// Time without subscribers after which such a stream is released.
+    pub idle_timeout: Duration,
     /// Maximum number of frames that a subscriber may lag behind.
     pub max_backlog_frames: u32,
     /// Handling of a subscriber that lags further.
@@ -45,6 +49,8 @@ impl RelayConfig {
             token_file: None,
             ca: None,
             timeout: Duration::from_secs(5),
+            max_streams: 4_096,
+            idle_timeout: Duration::from_secs(60),
             max_backlog_frames: StreamLimitsConfig::default().max_backlog_frames,
             slow: SlowSubscriberPolicy::default(),
         }
@@ -84,6 +90,8 @@ pub(super) struct RelayTomlSection {
     token_file: Option<Spanned<String>>,
     ca: Option<Spanned<String>>,
     timeout_s: Option<BoundedSeconds<2_000, 1>>,
+    max_streams: Option<PositiveU32>,
+    idle_timeout_s: Option<BoundedSeconds<1_000, 365>>,
     max_backlog: Option<PositiveU32>,
     slow: Option<SlowSubscriberSetting>,
 }
@@ -101,6 +109,8 @@ impl RelayTomlSection {
             token_file: document.optional_path(self.token_file)?,
             ca: document.optional_path(self.ca)?,
             timeout: self.timeout_s.map_or(default.timeout, BoundedSeconds::get),
+            max_streams: self.max_streams.map_or(default.max_streams, BoundedInt::as_u32),
+            idle_timeout: self.idle_timeout_s.map_or(default.idle_timeout, BoundedSeconds::get),
             max_backlog_frames: self.max_backlog.map_or(default.max_backlog_frames, BoundedInt::as_u32),
             slow: self.slow.map_or(default.slow, |slow| slow.0),
         })

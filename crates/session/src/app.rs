@@ -510,6 +510,9 @@ impl App for PubSubSessionHandler {
                 drop(done);
             }
             SessionInboxMessage::StopSubscribers { stream } => self.stop_subscribers(engine, stream),
+            SessionInboxMessage::ReleaseStream { stream, lease } => {
+                self.hubs[stream as usize].index_lease = Some(lease)
+            }
             SessionInboxMessage::LeadershipChecked { is_leader } => self.on_leadership_checked(engine, is_leader),
             SessionInboxMessage::LogUnavailable => self.on_log_unavailable(engine),
             SessionInboxMessage::Tap { stream, tap } => self.add_tap(stream, tap),

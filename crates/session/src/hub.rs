@@ -203,6 +203,8 @@ pub(super) struct StreamFanoutHub {
     pub(super) interested_shards: Vec<usize>,
     /// If this shard sequences the rows of a live-only stream, its in-process subscribers.
     pub(super) taps: Vec<Box<dyn LiveRowTap>>,
+    /// Set once a relay has stopped the stream.
+    pub(super) index_lease: Option<crate::relay::StreamIndexLease>,
     idle_s: u8,
 }
 
@@ -234,6 +236,7 @@ impl StreamFanoutHub {
             arrow: None,
             interested_shards: Vec::new(),
             taps: Vec::new(),
+            index_lease: None,
             idle_s: 0,
         }
     }

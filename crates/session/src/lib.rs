@@ -75,7 +75,7 @@ pub use message::{
     GlobalConnectionId, LIVE_ORIGIN_NONE, LiveRowTap, NonDurableRowBatch, SessionInboxMessage, send_commit,
 };
 pub use publisher::PublisherSession;
-pub use relay::{RelayInterestSender, ShardInterest};
+pub use relay::{RelayInterestSender, ShardInterest, StreamIndexLease};
 pub use stream_table::{
     BrokerPublishLimits, SCHEMA_MEMORY_FACTOR, ServedStream, ServedStreamsSnapshot, SharedServedStreams,
     StreamSettings, WriterQueueWaitList, load_end_offset,

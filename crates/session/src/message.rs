@@ -8,6 +8,7 @@ use streamcast_shards::{ConnId, ShardCommand, ShardInboxSender};
 
 use crate::handover::HandoverStep;
 use crate::inspection::ConnectionQuery;
+use crate::relay::StreamIndexLease;
 use crate::subscriber::range::RangeEvent;
 
 /// Identifies a connection across all shards of the process.
@@ -197,6 +198,13 @@ pub enum SessionInboxMessage {
     StopSubscribers {
         /// Index of the stream, or `None` for all streams.
         stream: Option<u32>,
+    },
+    /// A relay sends nothing more for a stream that it has stopped.
+    ReleaseStream {
+        /// Index of the stream.
+        stream: u32,
+        /// Dropped when the shard has no state of the stream left.
+        lease: StreamIndexLease,
     },
     /// The writer has checked, for this shard's pending refusals, whether the node still leads its replication group.
     LeadershipChecked {

@@ -38,11 +38,11 @@ impl PubSubSessionHandler {
             self.handle_lagging(engine, lagging);
             let is_idle = self.hubs[index].remove_unused_feeds(engine);
             self.track_timed_work(index as u32);
-            if !is_idle {
-                continue;
+            if is_idle {
+                self.hubs[index].interest = ShardSubscriptionStatus::Off;
+                self.send_interest(engine, index as u32, false);
             }
-            self.hubs[index].interest = ShardSubscriptionStatus::Off;
-            self.send_interest(engine, index as u32, false);
+            self.reset_if_released(index as u32);
         }
     }
 

@@ -2,6 +2,8 @@
 //! downstream relay requests (docs/reference/protocol.md, "Progress").
 
 use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use streamcast_proto::StreamProgress;
 use streamcast_shards::ConnId;
 
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine, text_frame};
+use crate::hub::StreamFanoutHub;
 use crate::message::SessionInboxMessage;
 use crate::stream_table::ServedStream;
 
@@ -27,6 +30,33 @@ pub struct ShardInterest {
 
 /// Passes a [`ShardInterest`] to the relay without blocking.
 pub type RelayInterestSender = Box<dyn Fn(ShardInterest) + Send>;
+
+/// A shard's hold on the index of a stopped stream. The relay reuses the index once all clones are dropped.
+#[derive(Debug, Clone)]
+pub struct StreamIndexLease {
+    _shared: Arc<LeaseCallback>,
+}
+
+struct LeaseCallback(Box<dyn Fn() + Send + Sync>);
+
+impl std::fmt::Debug for LeaseCallback {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("LeaseCallback")
+    }
+}
+
+impl Drop for LeaseCallback {
+    fn drop(&mut self) {
+        (self.0)();
+    }
+}
+
+impl StreamIndexLease {
+    /// Creates a lease whose last clone calls `on_free`, which must not block.
+    pub fn new(on_free: impl Fn() + Send + Sync + 'static) -> Self {
+        Self { _shared: Arc::new(LeaseCallback(Box::new(on_free))) }
+    }
+}
 
 impl ServedStream {
     /// Whether the stream's rows come from an upstream server.
@@ -53,6 +83,15 @@ impl PubSubSessionHandler {
             None => self.send_to_shard(served.home_shard, SessionInboxMessage::Interest { stream, shard, on }, 0),
         }
         true
+    }
+
+    /// Resets the state of a released stream once its last connection has gone, which drops the lease on its index.
+    pub(super) fn reset_if_released(&mut self, stream: u32) {
+        let hub = &mut self.hubs[stream as usize];
+        let is_unused = || hub.subscribers.is_empty() && hub.feeds().next().is_none();
+        if hub.index_lease.is_some() && is_unused() && !self.backpressured_streams.contains(&stream) {
+            *hub = StreamFanoutHub::new(Arc::clone(&hub.stream), Rc::clone(&self.feed_budget));
+        }
     }
 
     /// Sends a progress message to each subscriber that requested them. Runs once per second.

@@ -281,7 +281,7 @@ impl ServedStreamsSnapshot {
 
     /// Returns a copy of this snapshot of the served streams with `streams` added, each replacing any stream of the
     /// same name. Their indexes must be consecutive from [`ServedStreamsSnapshot::next_index`], except that a stream
-    /// may take the index of its replica, whose subscribers then stay connected.
+    /// may take the index of its replica, whose subscribers then stay connected, or an index that a relay has freed.
     #[must_use]
     pub fn with(&self, streams: impl IntoIterator<Item = Arc<ServedStream>>) -> Self {
         let mut next = self.clone();
@@ -298,7 +298,7 @@ impl ServedStreamsSnapshot {
                 next.by_journal_id.insert(journal_id, stream.index);
             }
             if let Some(replica) = next.streams.get_mut(stream.index as usize) {
-                debug_assert!(replica.is_replica, "only a replica can be replaced");
+                debug_assert!(replica.is_replica || replica.is_relayed(), "the index is in use");
                 *replica = stream;
             } else {
                 debug_assert_eq!(stream.index, next.next_index(), "stream indexes must be consecutive");

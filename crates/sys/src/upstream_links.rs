@@ -14,9 +14,14 @@ pub struct UpstreamLinks {
 }
 
 impl UpstreamLinks {
-    /// Includes `link` in the metrics and the readiness until it is dropped.
+    /// Includes `link` in the metrics and the readiness until it is removed or dropped.
     pub fn add_link(&self, link: &Arc<UpstreamLinkStatus>) {
         self.lock_links().push(Arc::downgrade(link));
+    }
+
+    /// Excludes `link`, which the entry of a stopped stream may still refer to.
+    pub fn remove_link(&self, link: &Arc<UpstreamLinkStatus>) {
+        self.lock_links().retain(|other| other.as_ptr() != Arc::as_ptr(link));
     }
 
     /// Returns the status of each relayed stream.

@@ -5,6 +5,9 @@
 //! thread, [replays](replay) and [ranges](range) are served from a [cache] and fetched upstream.
 
 mod cache;
+mod cursor;
+mod demand;
+mod fetches;
 mod node;
 mod range;
 mod replay;

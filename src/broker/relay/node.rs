@@ -12,7 +12,9 @@ use streamcast_api::RequestRouter;
 use streamcast_config::BrokerConfig;
 use streamcast_journal::ReaderPoolHandle;
 use streamcast_seek::SeekHandle;
-use streamcast_session::{RelayInterestSender, SessionInboxMessage, ShardInterest, SharedServedStreams};
+use streamcast_session::{
+    RelayInterestSender, SessionInboxMessage, ShardInterest, SharedServedStreams, StreamIndexLease,
+};
 use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_sys::{
     BackgroundNiceLevel, BudgetReservation, LogRateLimiter, MemoryConsumer, ProcessState, ThreadCpuAssignment,
@@ -22,6 +24,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::cache::RowCache;
+use super::cursor::PAGE_BYTES;
 use super::replay::RelayReader;
 use super::router::RelayRouter;
 use super::stream::RelayedStream;
@@ -34,10 +37,14 @@ const CACHE_MEMORY_DIVISOR: u64 = 16;
 const MIN_CACHE_BYTES: u64 = 4 << 20;
 const MAX_CACHE_BYTES: u64 = 64 << 20;
 
+/// Least number of upstream connections that are kept between the pages of replays. There may be one for each page that
+/// fits in the cache, because each holds a page.
+const MIN_IDLE_CURSORS: usize = 32;
+
 /// Maximum number of concurrent upstream connections that resolve a range. Further requests wait.
 const MAX_LOOKUPS: usize = 16;
 
-/// Interval at which expired rows, snapshots and connections are released.
+/// Interval at which expired rows, snapshots, connections and streams are released.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Interval at which a relay without streams checks the readiness of its upstream servers.
@@ -45,6 +52,13 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Threads per runtime that resolve host names and read token files.
 const BLOCKING_THREADS: usize = 4;
+
+/// A message from the shards. Both kinds share a queue, so that no request for a stream follows the reuse of its index.
+enum ShardMessage {
+    Interest(ShardInterest),
+    /// No shard has any state of the stopped stream with this index.
+    IndexFreed(u32),
+}
 
 /// Everything that the tasks of a relay share.
 pub(super) struct RelayNode {
@@ -55,11 +69,17 @@ pub(super) struct RelayNode {
     pub process: Arc<ProcessState>,
     pub cache: RowCache,
     pub lookups: Semaphore,
+    /// A permit for each upstream connection that is kept between the pages of a replay.
+    pub idle_cursors: Arc<Semaphore>,
     /// Memory of all snapshots, including those that are still being sent.
     pub snapshot_bytes: Arc<AtomicU64>,
     snapshot_reservation: Mutex<BudgetReservation>,
     /// The served streams, by their index in `table`.
     pub streams: Mutex<HashMap<u32, Arc<RelayedStream>>>,
+    /// Indexes in `table` that new streams can take, so that it does not grow as streams come and go.
+    pub free_indexes: Mutex<Vec<u32>>,
+    /// Each shard has at most two requests per stream in this queue.
+    from_shards: mpsc::UnboundedSender<ShardMessage>,
     /// The subscription tasks, by stream name.
     pub subscriptions: Mutex<HashMap<String, SubscriptionHandle>>,
     /// Limits the warnings about streams that are requested but cannot be subscribed to.
@@ -95,6 +115,13 @@ impl RelayNode {
         self.inboxes[shard].send(ShardCommand::App(message), 0);
     }
 
+    /// Returns the lease whose last holder makes the `index` of a stopped stream reusable.
+    pub(super) fn lease_index(&self, index: u32) -> StreamIndexLease {
+        let sender = self.from_shards.clone();
+        // Sending fails only at shutdown.
+        StreamIndexLease::new(move || _ = sender.send(ShardMessage::IndexFreed(index)))
+    }
+
     /// Charges the snapshots to the memory budget. Returns `false` if they exceed it or `max_bytes`.
     pub(super) fn charge_snapshots(&self, max_bytes: u64) -> bool {
         let bytes = self.snapshot_bytes.load(Relaxed);
@@ -109,6 +136,7 @@ impl RelayNode {
             let streams: Vec<_> = lock(&self.streams).values().cloned().collect();
             streams.iter().for_each(|stream| stream.release_expired());
             self.charge_snapshots(u64::MAX);
+            subscription::release_idle(&self);
         }
     }
 
@@ -124,12 +152,17 @@ impl RelayNode {
         }
     }
 
-    async fn track_interest(self: Arc<Self>, mut requests: mpsc::UnboundedReceiver<ShardInterest>) {
+    async fn track_interest(self: Arc<Self>, mut requests: mpsc::UnboundedReceiver<ShardMessage>) {
         let _panic_guard = self.process.panic_monitor.guard("the relay's dispatcher");
-        while let Some(interest) = requests.recv().await {
-            // The subscribers of a stream that has been removed are closed instead.
-            if let Some(stream) = self.stream(interest.stream) {
-                stream.set_interest(&self, interest);
+        while let Some(message) = requests.recv().await {
+            match message {
+                ShardMessage::Interest(interest) => {
+                    // The subscribers of a stream that has been removed are closed instead.
+                    if let Some(stream) = self.stream(interest.stream) {
+                        stream.set_interest(&self, interest);
+                    }
+                }
+                ShardMessage::IndexFreed(index) => lock(&self.free_indexes).push(index),
             }
         }
     }
@@ -138,8 +171,6 @@ impl RelayNode {
 /// The source of a relay's rows. Dropping it closes the upstream connections.
 pub(crate) struct RelayService {
     node: Arc<RelayNode>,
-    /// Each shard has at most two requests per stream in this queue.
-    interest: mpsc::UnboundedSender<ShardInterest>,
     _stop: [oneshot::Sender<()>; 2],
 }
 
@@ -163,23 +194,27 @@ impl RelayService {
         let (replay_runtime, stop_replay) =
             spawn_runtime("sc-relay-replay", move || enter_background(&plan, BackgroundNiceLevel::Replay))?;
         let cache_bytes = config.memory.max_memory_bytes().unwrap_or(u64::MAX) / CACHE_MEMORY_DIVISOR;
+        let cache_bytes = cache_bytes.clamp(MIN_CACHE_BYTES, MAX_CACHE_BYTES) as usize;
+        let (from_shards, requests) = mpsc::unbounded_channel();
         let node = Arc::new(RelayNode {
             config: config.clone(),
             groups: groups.into_iter().map(Arc::new).collect(),
             table,
             inboxes,
             process: Arc::clone(process),
-            cache: RowCache::new(cache_bytes.clamp(MIN_CACHE_BYTES, MAX_CACHE_BYTES) as usize, Arc::clone(process)),
+            cache: RowCache::new(cache_bytes, Arc::clone(process)),
             lookups: Semaphore::new(MAX_LOOKUPS),
+            idle_cursors: Arc::new(Semaphore::new((cache_bytes / PAGE_BYTES).max(MIN_IDLE_CURSORS))),
             snapshot_bytes: Arc::default(),
             snapshot_reservation: Mutex::new(process.memory.reservation(MemoryConsumer::LatestValues)),
             streams: Mutex::default(),
+            free_indexes: Mutex::default(),
+            from_shards,
             subscriptions: Mutex::default(),
             request_log: Mutex::default(),
             live_runtime,
             replay_runtime,
         });
-        let (interest, requests) = mpsc::unbounded_channel();
         node.live_runtime.spawn(Arc::clone(&node).track_interest(requests));
         node.replay_runtime.spawn(Arc::clone(&node).sweep());
         for name in config.relays.iter().flat_map(|relay| &relay.streams).filter(|name| !name.ends_with('*')) {
@@ -189,7 +224,7 @@ impl RelayService {
         }
         process.upstreams.is_upstream_unready.store(true, Relaxed);
         node.replay_runtime.spawn(Arc::clone(&node).probe_upstream());
-        Ok(Self { node, interest, _stop: [stop_live, stop_replay] })
+        Ok(Self { node, _stop: [stop_live, stop_replay] })
     }
 
     /// Returns the handles through which a shard reads replays and resolves ranges.
@@ -201,9 +236,9 @@ impl RelayService {
     }
 
     pub(crate) fn interest_sender(&self) -> RelayInterestSender {
-        let sender = self.interest.clone();
+        let sender = self.node.from_shards.clone();
         // Sending fails only at shutdown.
-        Box::new(move |interest| _ = sender.send(interest))
+        Box::new(move |interest| _ = sender.send(ShardMessage::Interest(interest)))
     }
 
     pub(crate) fn router(&self) -> Arc<dyn RequestRouter> {

@@ -113,7 +113,7 @@ impl RelayedStream {
             && Some(start) < self.frontier()
             && node.cache.find(self.served.index, start).is_none()
         {
-            self.replays.keep(cursor);
+            self.replays.cursors.keep(cursor, None, &node.idle_cursors);
         }
         Ok(start)
     }

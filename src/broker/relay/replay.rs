@@ -1,13 +1,11 @@
-//! Replays on a relay. Rows that are not cached are fetched upstream, one page at a time per stream, so that replays
-//! near the same offset share them.
+//! Replays on a relay. Rows that are not cached are fetched upstream, page by page.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use streamcast_client::SubscriberMessage;
 use streamcast_journal::{PendingPage, ReplaySource};
 use streamcast_proto::{
     DecodedCloseReason, EncodedFrameBatch, EventTimeWindow, NotReplayableReason, ReplayDecision, ReplayRefusal,
@@ -15,17 +13,14 @@ use streamcast_proto::{
 };
 
 use super::cache::RowSegment;
+use super::cursor::{IdleCursors, PAGE_BYTES, ReplayCursor};
+use super::fetches::InFlightFetches;
 use super::node::{RelayNode, lock};
 use super::stream::{RelayedStream, push_row};
-use super::upstream::{UpstreamConnection, UpstreamError, UpstreamRequest};
+use super::upstream::{UpstreamError, UpstreamRequest};
 
-/// Size at which a fetched page ends.
-const PAGE_BYTES: usize = 1 << 20;
-
-/// Number of upstream connections per stream that are kept for the next page of their replay. Beyond it, the one that
-/// was idle longest is closed.
-const MAX_IDLE_CURSORS: usize = 8;
-const CURSOR_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of pages that a cursor reads and discards to save a new connection, after its replay was served from the cache.
+const MAX_SKIPPED_PAGES: i64 = 16;
 
 /// Time for which a request above the frontier waits for the rows before it asks upstream whether they exist.
 const CATCH_UP_WAIT: Duration = Duration::from_millis(250);
@@ -143,70 +138,15 @@ pub(super) fn replay_refusal(error: &UpstreamError) -> Option<ReplayRefusal> {
     }
 }
 
-/// An upstream connection that replays unfiltered rows.
-pub(super) struct ReplayCursor {
-    connection: UpstreamConnection,
-    /// All rows below this offset have been read.
-    pub next: i64,
-    /// The stream's count of erasures before the connection was opened.
-    erasures: u64,
-}
-
-impl ReplayCursor {
-    /// Reads rows below `limit` into `page`. Cancel-safe. Once it has reached the limit, the cursor cannot continue.
-    async fn read(&mut self, page: &mut EncodedFrameBatch, limit: i64) -> Result<(), UpstreamError> {
-        loop {
-            self.next = self.connection.progress.skip_empty_offsets(self.next).min(limit);
-            if self.next == limit || page.frames.len() >= PAGE_BYTES {
-                return Ok(());
-            }
-            let SubscriberMessage::Row(row) = self.connection.next().await? else { continue };
-            let offset = row.offset.unwrap_or_default().cast_signed();
-            if (self.next..limit).contains(&offset) {
-                push_row(page, &row);
-            }
-            self.next = self.next.max(offset.saturating_add(1));
-        }
-    }
-}
-
-#[derive(Default)]
-struct FetchState {
-    /// The last time at which no server was available. The requests that were waiting then fail too.
-    failed_at: Option<Instant>,
-    /// The offset of the earliest row, and the time at which it was requested.
-    earliest: Option<(i64, Instant)>,
-}
-
 /// The upstream side of one stream's replays.
 #[derive(Default)]
 pub(super) struct UpstreamReplays {
-    /// Locked during a fetch, so that the waiting requests find its rows in the cache.
-    fetching: tokio::sync::Mutex<FetchState>,
-    /// Cursors with the time of their last use, oldest first.
-    idle: Mutex<Vec<(ReplayCursor, Instant)>>,
-}
-
-impl UpstreamReplays {
-    /// Keeps `cursor` for the replay that asks for its next row.
-    pub(super) fn keep(&self, cursor: ReplayCursor) {
-        let mut idle = lock(&self.idle);
-        if idle.len() == MAX_IDLE_CURSORS {
-            idle.remove(0);
-        }
-        idle.push((cursor, Instant::now()));
-    }
-
-    fn take(&self, next: i64, erasures: u64) -> Option<ReplayCursor> {
-        let mut idle = lock(&self.idle);
-        idle.retain(|(cursor, _)| cursor.erasures == erasures);
-        let at = idle.iter().position(|(cursor, _)| cursor.next == next)?;
-        Some(idle.remove(at).0)
-    }
-
-    pub(super) fn close_idle(&self) {
-        lock(&self.idle).retain(|(_, used_at)| used_at.elapsed() < CURSOR_IDLE_TIMEOUT);
-    }
+    fetches: InFlightFetches,
+    pub cursors: IdleCursors,
+    /// The last time at which no server was available. The requests that were waiting then fail too.
+    failed_at: Mutex<Option<Instant>>,
+    /// The offset of the earliest row, and the time at which it was requested.
+    earliest: Mutex<Option<(i64, Instant)>>,
 }
 
 fn is_gone(requester: Option<&Weak<()>>) -> bool {
@@ -229,16 +169,15 @@ impl RelayedStream {
     async fn open_shared_cursor(
         &self,
         node: &RelayNode,
-        state: &mut FetchState,
         offset: i64,
         (requester, requested): (Option<&Weak<()>>, Instant),
     ) -> Result<ReplayCursor, UpstreamError> {
-        if is_gone(requester) || state.failed_at > Some(requested) {
+        if is_gone(requester) || *lock(&self.replays.failed_at) > Some(requested) {
             return Err(UpstreamError::unavailable("no upstream server is available"));
         }
         let opened = self.open_cursor(node, UpstreamRequest::at(Some(offset))).await;
         if matches!(opened, Err(UpstreamError::Unavailable(_))) {
-            state.failed_at = Some(Instant::now());
+            *lock(&self.replays.failed_at) = Some(Instant::now());
         }
         opened
     }
@@ -250,7 +189,7 @@ impl RelayedStream {
         offset: i64,
         requester: Option<Weak<()>>,
     ) -> Result<i64, UpstreamError> {
-        let cached = |offset| node.cache.find(self.served.index, offset);
+        let cached = |offset| self.find_segment(node, offset);
         // The frontier must be read first, because it moves past offsets only after their rows are cached.
         let is_known =
             |offset| self.frontier() == Some(offset) || cached(offset).is_some_and(|it| it.can_start_at(offset));
@@ -258,22 +197,25 @@ impl RelayedStream {
         if self.reach(offset, CATCH_UP_WAIT).await.is_ok() && is_known(offset) {
             return Ok(offset);
         }
-        let mut state = self.replays.fetching.lock().await;
-        let earliest = state.earliest.filter(|(_, at)| offset == 0 && at.elapsed() < EARLIEST_TTL);
-        let known = earliest.map_or(offset, |(earliest, _)| earliest);
-        if is_known(known) {
-            return Ok(known);
-        }
-        let cursor = self.open_shared_cursor(node, &mut state, offset, (requester.as_ref(), requested)).await?;
+        let expected_start = || match *lock(&self.replays.earliest) {
+            Some((earliest, at)) if offset == 0 && at.elapsed() < EARLIEST_TTL => earliest,
+            _ => offset,
+        };
+        let known_start = || Some(expected_start()).filter(|start| is_known(*start));
+        let fetch = match self.replays.fetches.find_or_begin(offset, known_start).await {
+            ControlFlow::Break(start) => return Ok(start),
+            ControlFlow::Continue(fetch) => fetch,
+        };
+        let cursor = self.open_shared_cursor(node, offset, (requester.as_ref(), requested)).await?;
         let start = cursor.next;
         if offset == 0 {
-            state.earliest = Some((start, Instant::now()));
+            *lock(&self.replays.earliest) = Some((start, Instant::now()));
         }
         if Some(start) < self.frontier() && cached(start).is_none() {
             // The page is fetched now for the requests that wait. If that fails, the replay tries again.
             let _retried = self.fetch_page(node, cursor).await;
         }
-        drop(state);
+        drop(fetch);
         self.reach(start, timeout).await.map(|()| start)
     }
 
@@ -326,19 +268,23 @@ impl RelayedStream {
         offset: i64,
         requester: Option<&Weak<()>>,
     ) -> Result<RowSegment, UpstreamError> {
-        let (cached, requested) = (|| node.cache.find(self.served.index, offset), Instant::now());
-        if let Some(segment) = cached() {
-            return Ok(segment);
-        }
-        let mut state = self.replays.fetching.lock().await;
-        if let Some(segment) = cached() {
-            return Ok(segment);
-        }
-        let cursor = match self.replays.take(offset, self.erasures.load(SeqCst)) {
+        let requested = Instant::now();
+        let _fetch = match self.replays.fetches.find_or_begin(offset, || self.find_segment(node, offset)).await {
+            ControlFlow::Break(segment) => return Ok(segment),
+            ControlFlow::Continue(fetch) => fetch,
+        };
+        let max_skipped = MAX_SKIPPED_PAGES.saturating_mul(self.replays.fetches.page_rows.load(Relaxed));
+        let cursor = match self.replays.cursors.take(offset, max_skipped, self.erasures.load(SeqCst)) {
             Some(cursor) => cursor,
-            None => self.open_shared_cursor(node, &mut state, offset, (requester, requested)).await?,
+            None => self.open_shared_cursor(node, offset, (requester, requested)).await?,
         };
         self.fetch_page(node, cursor).await
+    }
+
+    /// Returns the segment in memory that contains `offset`, if any.
+    fn find_segment(&self, node: &RelayNode, offset: i64) -> Option<RowSegment> {
+        let kept = || self.replays.cursors.find_page(offset, self.erasures.load(SeqCst));
+        node.cache.find(self.served.index, offset).or_else(kept)
     }
 
     /// Reads and caches one page. It ends where the cached rows or the live rows begin.
@@ -347,19 +293,25 @@ impl RelayedStream {
         let frontier = self.frontier().unwrap_or(start);
         let limit = node.cache.next_start(index, start + 1).unwrap_or(frontier).min(frontier).max(start);
         let read = tokio::time::timeout(self.group.config.timeout, cursor.read(&mut page, limit)).await;
-        let (end, erasures) = (cursor.next, cursor.erasures);
+        let end = cursor.next.min(limit);
+        if page.frames.len() >= PAGE_BYTES {
+            self.replays.fetches.page_rows.store(page.count() as i64, Relaxed);
+        }
+        node.process.metrics.relay.fetched_rows_total.fetch_add(page.count() as u64, Relaxed);
+        page.frames.shrink_to_fit();
+        let segment = RowSegment { start, block: Arc::new(EncodedFrameBatch { end_offset: Some(end), ..page }) };
+        let erasures = cursor.erasures;
         // A slow server keeps its connection, because another one would have to start again.
-        if end < limit && !matches!(read, Ok(Err(_))) {
-            self.replays.keep(cursor);
+        if cursor.next < frontier && !matches!(read, Ok(Err(_))) {
+            self.replays.cursors.keep(cursor, Some(segment.clone()), &node.idle_cursors);
         }
         if end == start {
             let reason = read.ok().and_then(Result::err).map(|error| error.to_string());
             return Err(UpstreamError::Unavailable(reason.unwrap_or_else(|| "no rows have arrived".to_owned())));
         }
-        node.process.metrics.relay.fetched_rows_total.fetch_add(page.count() as u64, Relaxed);
-        page.frames.shrink_to_fit();
-        let segment = RowSegment { start, block: Arc::new(EncodedFrameBatch { end_offset: Some(end), ..page }) };
-        node.cache.insert(index, segment.clone(), Instant::now(), || self.erasures.load(SeqCst) == erasures);
+        // Another stream may get the index of one that has stopped.
+        let is_current = || self.erasures.load(SeqCst) == erasures && !self.is_stopped();
+        node.cache.insert(index, segment.clone(), Instant::now(), is_current);
         Ok(segment)
     }
 }

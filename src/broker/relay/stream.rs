@@ -16,6 +16,7 @@ use streamcast_streams::{ServedStreamConstructorArgs, served_stream, stream_sett
 use streamcast_sys::{ChangeSignal, SharedStreamState, UpstreamLinkStatus, now_us};
 
 use super::cache::RowSegment;
+use super::demand::StreamDemand;
 use super::node::{RelayNode, lock};
 use super::range::SharedSnapshot;
 use super::replay::UpstreamReplays;
@@ -41,6 +42,7 @@ pub(super) struct RelayedStream {
     fan_out: Mutex<FanOutState>,
     /// Signals that the frontier has advanced, or the stream has stopped.
     progress: ChangeSignal,
+    demand: Arc<StreamDemand>,
     pub replays: UpstreamReplays,
     pub snapshot: SharedSnapshot,
 }
@@ -59,6 +61,7 @@ impl RelayedStream {
         name: &str,
         connection: &UpstreamConnection,
         link: &Arc<UpstreamLinkStatus>,
+        demand: &Arc<StreamDemand>,
     ) -> Result<Arc<Self>, UpstreamError> {
         let (greeting, progress) = (connection.greeting().clone(), connection.progress);
         let schema = greeting.schema.as_ref().map(|schema| Schema::compile(schema, greeting.durable)).transpose();
@@ -74,7 +77,8 @@ impl RelayedStream {
         let event_time = greeting.time.as_ref().and_then(|name| EventTimeColumn::resolve(name, schema.as_ref()).ok());
         let parts = ServedStreamConstructorArgs { schema, record: None, metadata: None, shared: Arc::new(shared) };
         // Only the thread of the subscriptions changes the table, so the index stays free.
-        let (index, settings) = (node.table.current().next_index(), stream_settings(&node.config, &declared));
+        let index = lock(&node.free_indexes).pop().unwrap_or_else(|| node.table.current().next_index());
+        let settings = stream_settings(&node.config, &declared);
         let served = Arc::new(ServedStream {
             journal_id: frontier.map(|_| index),
             stream_id: greeting.stream_id.clone(),
@@ -93,9 +97,11 @@ impl RelayedStream {
             erasures: AtomicU64::new(0),
             fan_out: Mutex::new(FanOutState { frontier, shards: Vec::new() }),
             progress: ChangeSignal::default(),
+            demand: Arc::clone(demand),
             replays: UpstreamReplays::default(),
             snapshot: SharedSnapshot::default(),
         });
+        demand.set_idle(true);
         lock(&node.streams).insert(index, Arc::clone(&stream));
         node.process.add_stream(Arc::clone(&served.shared));
         node.table.change(|table| table.with([served]));
@@ -116,6 +122,10 @@ impl RelayedStream {
         node.process.remove_stream(&served.shared);
         self.discard_rows(node);
         self.close_subscribers(node);
+        let lease = node.lease_index(served.index);
+        for shard in 0..node.inboxes.len() {
+            node.send(shard, SessionInboxMessage::ReleaseStream { stream: served.index, lease: lease.clone() });
+        }
     }
 
     pub(super) fn close_subscribers(&self, node: &RelayNode) {
@@ -170,6 +180,7 @@ impl RelayedStream {
             fan_out.shards.push(shard);
             node.send(shard, SessionInboxMessage::InterestConfirmed { stream, end_offset: fan_out.frontier });
         }
+        self.demand.set_idle(fan_out.shards.is_empty());
     }
 
     /// Sends `rows`, which start at the frontier and have consecutive offsets, to the shards, and empties it.
@@ -239,7 +250,7 @@ impl RelayedStream {
 
     /// Releases the snapshot and the replay connections that are no longer useful.
     pub(super) fn release_expired(&self) {
-        self.replays.close_idle();
+        self.replays.cursors.close_expired();
         self.snapshot.release_expired();
     }
 }

@@ -1,5 +1,6 @@
 //! The task that holds a stream's one upstream subscription, and resumes it on any server after a failure.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
@@ -9,12 +10,14 @@ use streamcast_proto::EncodedFrameBatch;
 use streamcast_sys::{LogRateLimiter, UpstreamLinkStatus};
 use tokio::sync::{Notify, watch};
 
+use super::demand::StreamDemand;
 use super::node::{RelayNode, lock};
 use super::stream::{RelayedStream, push_row};
 use super::upstream::{UpstreamConnection, UpstreamError, UpstreamGroup, UpstreamRequest};
 
-/// Maximum number of streams that are relayed or being looked up, unless the configuration names more.
-const MAX_STREAMS: usize = 4_096;
+/// Time for which a stream must have been idle to give way to another at the limit. It lets the first subscriber of a new
+/// stream reach its shard.
+const MIN_IDLE_TIME: Duration = Duration::from_secs(1);
 
 /// Rows that arrive together are sent to the shards in blocks of at most about this size.
 const MAX_BLOCK_BYTES: usize = 256 << 10;
@@ -42,6 +45,9 @@ pub(super) struct SubscriptionHandle {
     /// The start time and outcome of the last attempt; `None` before the first, and after the stream was stopped.
     attempts: watch::Receiver<Option<(Instant, StreamAvailability)>>,
     retry_now: Arc<Notify>,
+    group: Arc<UpstreamGroup>,
+    /// `None` for a stream that the configuration names, which is never released.
+    demand: Option<Arc<StreamDemand>>,
 }
 
 impl SubscriptionHandle {
@@ -49,15 +55,40 @@ impl SubscriptionHandle {
     /// ends first.
     pub(super) async fn availability(mut self, since: Instant) -> Option<StreamAvailability> {
         self.retry_now.notify_one();
-        let is_final = |(started, outcome)| outcome == StreamAvailability::Served || started >= since;
+        let is_released = || self.demand.as_ref().is_some_and(|demand| demand.is_released());
+        let is_final =
+            |(started, outcome)| !is_released() && (outcome == StreamAvailability::Served || started >= since);
         let attempt = *self.attempts.wait_for(|attempt| attempt.is_some_and(is_final)).await.ok()?;
         attempt.map(|(_, outcome)| outcome)
     }
 }
 
+/// Ends the tasks of the streams that have had no subscribers for their group's `idle_timeout`.
+pub(super) fn release_idle(node: &RelayNode) {
+    for handle in lock(&node.subscriptions).values() {
+        if let Some(demand) = &handle.demand
+            && demand.idle_time() >= handle.group.config.idle_timeout
+        {
+            demand.release();
+        }
+    }
+}
+
+/// Returns whether `group` can have another stream. At its limit, releases the one that has been idle longest.
+fn make_room(subscriptions: &HashMap<String, SubscriptionHandle>, group: &Arc<UpstreamGroup>) -> bool {
+    let in_group = subscriptions.values().filter(|handle| Arc::ptr_eq(&handle.group, group));
+    let held = in_group.filter_map(|handle| handle.demand.as_ref()).filter(|demand| !demand.is_released());
+    if held.clone().count() < group.config.max_streams as usize {
+        return true;
+    }
+    let idlest = held.max_by_key(|demand| demand.idle_time()).filter(|demand| demand.idle_time() >= MIN_IDLE_TIME);
+    idlest.inspect(|demand| demand.release()).is_some()
+}
+
 /// Returns the task of the stream `name`, and starts it if there is none. Returns `None` at the limit on streams.
 ///
-/// The task of a stream that `is_configured` never ends. Any other ends once it has no stream to serve.
+/// The task of a stream that `is_configured` never ends. Any other ends once it has no stream to serve, or is
+/// released.
 pub(super) fn find_or_start(
     node: &Arc<RelayNode>,
     group: &Arc<UpstreamGroup>,
@@ -68,12 +99,18 @@ pub(super) fn find_or_start(
     if let Some(handle) = subscriptions.get(name) {
         return Some(handle.clone());
     }
-    if subscriptions.len() >= MAX_STREAMS && !is_configured {
+    if !is_configured && !make_room(&subscriptions, group) {
         node.process.metrics.relay.refused_streams_total.fetch_add(1, Relaxed);
         return None;
     }
     let (attempts, receiver) = watch::channel(None);
-    let handle = SubscriptionHandle { attempts: receiver, retry_now: Arc::default() };
+    let demand = Arc::<StreamDemand>::default();
+    let handle = SubscriptionHandle {
+        attempts: receiver,
+        retry_now: Arc::default(),
+        group: Arc::clone(group),
+        demand: (!is_configured).then(|| Arc::clone(&demand)),
+    };
     subscriptions.insert(name.to_owned(), handle.clone());
     let task = UpstreamSubscription {
         node: Arc::clone(node),
@@ -81,6 +118,7 @@ pub(super) fn find_or_start(
         name: name.to_owned(),
         is_configured,
         link: Arc::new(UpstreamLinkStatus::new(group.max_silence())),
+        demand,
         attempts,
         retry_now: Arc::clone(&handle.retry_now),
         stream: None,
@@ -99,6 +137,7 @@ struct UpstreamSubscription {
     name: String,
     is_configured: bool,
     link: Arc<UpstreamLinkStatus>,
+    demand: Arc<StreamDemand>,
     attempts: watch::Sender<Option<(Instant, StreamAvailability)>>,
     retry_now: Arc<Notify>,
     stream: Option<Arc<RelayedStream>>,
@@ -108,6 +147,20 @@ struct UpstreamSubscription {
 impl UpstreamSubscription {
     async fn run(mut self) {
         let _panic_guard = self.node.process.panic_monitor.guard("an upstream subscription");
+        let demand = Arc::clone(&self.demand);
+        tokio::select! {
+            () = self.stay_subscribed() => {}
+            () = demand.released() => tracing::info!(stream = self.name, "released a stream without subscribers"),
+        }
+        if let Some(stream) = self.stream.take() {
+            stream.stop(&self.node);
+        }
+        self.node.process.upstreams.remove_link(&self.link);
+        lock(&self.node.subscriptions).remove(&self.name);
+    }
+
+    /// Subscribes again after each failure. Returns only if the stream is neither configured nor served.
+    async fn stay_subscribed(&mut self) {
         let (mut delay, mut log_limiter) = (MIN_RETRY_DELAY, LogRateLimiter::default());
         loop {
             let started = Instant::now();
@@ -140,7 +193,6 @@ impl UpstreamSubscription {
                         };
                         self.attempts.send_replace(Some((started, outcome)));
                         if !self.is_configured {
-                            lock(&self.node.subscriptions).remove(&self.name);
                             return;
                         }
                     }
@@ -171,7 +223,7 @@ impl UpstreamSubscription {
         }
         let connection = self.group.connect(self.next_server, &self.name, UpstreamRequest::default(), |_| true).await?;
         self.link.record_contact(connection.progress.silence_us);
-        let stream = RelayedStream::serve(&self.node, &self.group, &self.name, &connection, &self.link)?;
+        let stream = RelayedStream::serve(&self.node, &self.group, &self.name, &connection, &self.link, &self.demand)?;
         if is_first && !self.is_configured {
             self.node.process.upstreams.add_link(&self.link);
         }

@@ -82,7 +82,7 @@ pub(crate) struct UpstreamGroup {
     pub(super) trust: Option<UpstreamTrust>,
     options: ConnectionOptions,
     /// An HTTP client for each server.
-    probes: Vec<ControlApiClient>,
+    http_clients: Vec<Option<ControlApiClient>>,
 }
 
 impl UpstreamGroup {
@@ -110,8 +110,8 @@ impl UpstreamGroup {
         };
         let trust = uses_tls.then(|| UpstreamTrust::load(config.ca.as_deref())).transpose()?;
         // A server whose client cannot be built counts as not ready. Subscribing to it logs the reason.
-        let probes = config.upstream.iter().flat_map(|url| ControlApiClient::new(url, None, options.trust.clone()));
-        Ok(Self { config: config.clone(), trust, probes: probes.collect(), options })
+        let clients = config.upstream.iter().map(|url| ControlApiClient::new(url, None, options.trust.clone()).ok());
+        Ok(Self { config: config.clone(), trust, http_clients: clients.collect(), options })
     }
 
     /// Time without contact with the origin after which a stream is stale. Each level of relays adds up to a second of
@@ -122,7 +122,7 @@ impl UpstreamGroup {
 
     /// Returns whether any server answers `/readyz` with 200.
     pub(super) async fn is_any_ready(&self) -> bool {
-        for client in &self.probes {
+        for client in self.http_clients.iter().flatten() {
             if matches!(timeout(self.config.timeout, client.get("/readyz")).await, Ok(Ok(it)) if it.status == 200) {
                 return true;
             }
@@ -198,7 +198,8 @@ impl UpstreamGroup {
         };
         let address = self.address(server, &stream.name, range).await?;
         let stream_id = stream.stream_id.as_deref().unwrap_or_default();
-        Ok(read_first_rows(&address, &self.options.trust, stream_id, offset.unsigned_abs(), WINDOW_PAGE_ROWS).await?)
+        let client = self.http_clients[server].as_ref().ok_or_else(|| UpstreamError::unavailable("no HTTP client"))?;
+        Ok(read_first_rows(client, &address, stream_id, offset.unsigned_abs(), WINDOW_PAGE_ROWS).await?)
     }
 
     /// Reads the bearer token. The file is read for each connection, so that it can be replaced at any time.

@@ -65,13 +65,23 @@ impl HttpRowPageReader {
         address: &StreamAddress,
         trust: &TlsTrustStore,
         id: &str,
-        (offset, end): (u64, u64),
+        offsets: (u64, u64),
         filter: Option<&str>,
     ) -> Result<Self, ClientError> {
+        Ok(Self::with_client(ControlApiClient::for_address(address.clone(), trust)?, address, id, offsets, filter))
+    }
+
+    fn with_client(
+        control: ControlApiClient,
+        address: &StreamAddress,
+        id: &str,
+        (offset, end): (u64, u64),
+        filter: Option<&str>,
+    ) -> Self {
         let columns = address.columns_parameter().map(|columns| format!("&{columns}")).unwrap_or_default();
         let range: String = address.continued_range().query().map(|parameter| format!("&{parameter}")).collect();
-        Ok(Self {
-            control: ControlApiClient::for_address(address.clone(), trust)?,
+        Self {
+            control,
             target: StreamAddress::page_target(id, filter) + &columns + &range,
             fetch: None,
             rows: VecDeque::new(),
@@ -81,7 +91,7 @@ impl HttpRowPageReader {
             idle_pages: 0,
             earliest: None,
             conflate: None,
-        })
+        }
     }
 
     /// Keeps only the last row per conflation key within each page, like a conflated replay
@@ -174,18 +184,19 @@ pub struct FirstRows {
 }
 
 /// Reads up to `limit` rows from `offset` on that are in the time range of `address`, from the stream with the UUID
-/// `stream_id`. Unlike a replay, this is not subject to `max_replay`.
+/// `stream_id`, over the connections of `client`. Unlike a replay, this is not subject to `max_replay`.
 ///
 /// # Errors
 /// [`ClientError`] if the broker is unreachable or rejects the request.
 pub async fn read_first_rows(
+    client: &ControlApiClient,
     address: &StreamAddress,
-    trust: &TlsTrustStore,
     stream_id: &str,
     offset: u64,
     limit: usize,
 ) -> Result<FirstRows, ClientError> {
-    let mut reader = HttpRowPageReader::new(address, trust, stream_id, (offset, u64::MAX), None)?;
+    let client = client.with_address(address.clone());
+    let mut reader = HttpRowPageReader::with_client(client, address, stream_id, (offset, u64::MAX), None);
     reader.target = reader.target.replacen(&format!("limit={PAGE_ROWS}"), &format!("limit={limit}"), 1);
     while reader.rows.is_empty() && reader.next.is_some() {
         reader.fetch_page().await?;

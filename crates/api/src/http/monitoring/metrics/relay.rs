@@ -11,7 +11,7 @@ impl MetricFamilies {
         let help = "Largest lag behind the origin: the age of a stream's newest row on arrival, or the time without \
                     contact if the stream is stale.";
         self.gauge("streamcast_relay_lag_seconds", help, lag.as_secs_f64());
-        self.gauge("streamcast_relay_streams", "Relayed streams; at most 4,096.", links.len() as f64);
+        self.gauge("streamcast_relay_streams", "Relayed streams.", links.len() as f64);
         let help = "Relayed streams that are cut off from their origin.";
         self.gauge("streamcast_relay_stale_streams", help, upstreams.stale_streams() as f64);
         for (name, help, value) in [
@@ -27,7 +27,7 @@ impl MetricFamilies {
             ),
             (
                 "streamcast_relay_fetches_total",
-                "Upstream connections opened for replays, ranges and snapshots.",
+                "Upstream requests for replays, ranges and snapshots.",
                 &counters.fetches_total,
             ),
             (
