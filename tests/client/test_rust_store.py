@@ -4,11 +4,15 @@ import asyncio
 import json
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import quote
 
+import psycopg
 import pytest
 import streamcast
 
 from client.test_rust_client import LIVE, ONCE, PLAIN, running, serving
+from support.certificates import certificate
 from support.settings import BROKER_ADAPTER, REFERENCE_ADAPTER, RUST_SCENARIOS
 
 # One worker runs these tests, so that they share a PostgreSQL server.
@@ -63,8 +67,33 @@ def test_lost_postgres_connection(store, tmp_path):
     run_scenario("lost_postgres_connection", BROKER_ADAPTER, tmp_path)
 
 
-def test_postgres_over_tls(postgres, monkeypatch):
-    monkeypatch.setenv("STORE", postgres.create_schema().replace("sslmode=disable", "sslmode=require"))
+@pytest.mark.parametrize("scenario", ["enqueue_during_reconciliation", "concurrent_consumers"])
+def test_postgres_with_repeatable_read_by_default(scenario, postgres, tmp_path, monkeypatch):
+    monkeypatch.setenv("STORE", postgres.create_schema() + quote(r" -cdefault_transaction_isolation=repeatable\ read"))
+    run_scenario(scenario, BROKER_ADAPTER, tmp_path)
+
+
+def test_first_starts_on_postgres_do_not_collide(postgres, monkeypatch):
+    for _ in range(5):
+        monkeypatch.setenv("STORE", url := postgres.create_schema())
+        with ThreadPoolExecutor(8) as pool:
+            assert [done.stderr for done in pool.map(without_server, ["ddl"] * 8) if done.returncode] == []
+        with psycopg.connect(url) as connection:
+            assert connection.execute("SELECT * FROM streamcast_schema").fetchall() == [(1,)]
+
+
+def test_sslrootcert_replaces_the_trusted_certificates(postgres, tmp_path, monkeypatch):
+    url = postgres.create_schema().replace("sslmode=disable", "sslmode=verify-full")
+    monkeypatch.setenv("STORE", f"{url}&sslrootcert={postgres.certificate}")
+    assert without_server("ddl").returncode == 0
+    monkeypatch.setenv("STORE_CA", str(postgres.certificate))
+    monkeypatch.setenv("STORE", f"{url}&sslrootcert={certificate(tmp_path, 'other')[0]}")
+    assert "InvalidCertificate" in without_server("ddl").stderr
+
+
+@pytest.mark.parametrize("mode", ["require", "verify-ca", "verify-full"])
+def test_postgres_over_tls(mode, postgres, monkeypatch):
+    monkeypatch.setenv("STORE", postgres.create_schema().replace("sslmode=disable", f"sslmode={mode}"))
     assert "InvalidCertificate" in without_server("ddl").stderr
     monkeypatch.setenv("STORE_CA", str(postgres.certificate))
     assert without_server("ddl").returncode == 0

@@ -114,8 +114,7 @@ impl TlsTrustStore {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         if let Some(path) = &self.0.ca {
-            add_pem_file(&mut roots, path)
-                .map_err(|error| TlsClientConfigError::CaFile { path: path.clone(), detail: error.to_string() })?;
+            add_ca_file(&mut roots, path)?;
         }
         let config = client_config(roots)?;
         Ok(Arc::clone(self.0.config.get_or_init(|| Arc::new(config))))
@@ -132,6 +131,12 @@ pub(crate) fn client_config(roots: RootCertStore) -> Result<ClientConfig, TlsCli
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(config)
+}
+
+/// Adds the certificates in the PEM file `path` to `roots`.
+pub(crate) fn add_ca_file(roots: &mut RootCertStore, path: &Path) -> Result<(), TlsClientConfigError> {
+    add_pem_file(roots, path)
+        .map_err(|error| TlsClientConfigError::CaFile { path: path.to_owned(), detail: error.to_string() })
 }
 
 fn add_pem_file(roots: &mut RootCertStore, path: &Path) -> Result<(), Box<dyn std::error::Error>> {

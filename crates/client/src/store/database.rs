@@ -9,11 +9,20 @@ use super::schema::Dialect;
 #[expect(private_bounds, reason = "seals the trait")]
 pub trait Database: Driver {}
 
+/// The isolation level of a transaction. SQLite has only one.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Isolation {
+    /// That of the database, on which the caller's SQL may rely.
+    Default,
+    /// For the library's own transactions, which order themselves by row locks and must see the rows that they waited for.
+    ReadCommitted,
+}
+
 /// One database connection. Calls take effect in order, even if the future of an earlier one was dropped.
 pub(crate) trait Driver: Send + Sync + 'static {
     const DIALECT: Dialect;
 
-    fn begin(&self) -> impl Future<Output = Result<(), StoreError>> + Send;
+    fn begin(&self, isolation: Isolation) -> impl Future<Output = Result<(), StoreError>> + Send;
 
     /// Commits, or fails if the database has aborted the transaction.
     fn commit(&self) -> impl Future<Output = Result<(), StoreError>> + Send;

@@ -45,6 +45,17 @@ pub enum StoreError {
     TaskEnded,
 }
 
+impl StoreError {
+    /// Whether the database aborted the transaction because of a concurrent one, so that it can be repeated.
+    pub(super) fn is_serialization_failure(&self) -> bool {
+        match self {
+            #[cfg(feature = "postgres")]
+            Self::Postgres(error) => error.code() == Some(&tokio_postgres::error::SqlState::T_R_SERIALIZATION_FAILURE),
+            _ => false,
+        }
+    }
+}
+
 /// The broker serves another stream under this name than the one that the store first connected to.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the store belongs to stream {expected}, but the broker serves stream {found}")]

@@ -184,11 +184,15 @@ impl<D: Database> Inbox<D> {
             // Read before the table, so that the rows stored before a failure are delivered first.
             let failure = state.borrow_and_update().failure.clone();
             let mut tx = self.tables.store.transaction().await?;
-            let rows = self.take(&mut tx, limit.max(1)).await?;
+            let rows = match self.take(&mut tx, limit.max(1)).await {
+                // Above read committed, a row that another consumer has just taken is a conflict.
+                Err(InboxError::Store(error)) if error.is_serialization_failure() => continue,
+                taken => taken?,
+            };
             if !rows.is_empty() {
                 return Ok((rows, tx));
             }
-            tx.commit().await?;
+            tx.rollback().await?;
             failure.map_or(Ok(()), Err)?;
             let _ = tokio::time::timeout(self.poll_interval, state.changed()).await;
         }

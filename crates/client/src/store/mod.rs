@@ -6,6 +6,8 @@ pub(crate) mod inbox;
 pub(crate) mod outbox;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
+#[cfg(feature = "postgres")]
+mod postgres_url;
 mod receiver;
 pub(crate) mod schema;
 mod sender;

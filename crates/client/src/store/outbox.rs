@@ -170,7 +170,7 @@ impl<D: Database> Outbox<D> {
     pub async fn pending(&self) -> Result<u64, OutboxError> {
         let sql =
             "SELECT count(*) FROM streamcast_outbox WHERE streamcast_stream = $1 AND streamcast_publisher_id = $2";
-        let tx = self.tables.store.transaction().await?;
+        let tx = self.tables.store.internal_transaction().await?;
         let found = tx.run(sql, self.tables.key.with([])).await?;
         tx.commit().await?;
         Ok(found.first().map_or(0, |record| record.unsigned(0)))
@@ -186,7 +186,7 @@ impl<D: Database> Outbox<D> {
             "SELECT streamcast_id, streamcast_row, streamcast_reason, streamcast_rejected_at \
              FROM streamcast_outbox_rejected WHERE {OF_PUBLISHER} ORDER BY streamcast_rejected_at LIMIT $3"
         );
-        let tx = self.tables.store.transaction().await?;
+        let tx = self.tables.store.internal_transaction().await?;
         let found = tx.run(&sql, self.tables.key.with([u64::from(limit).into()])).await?;
         tx.commit().await?;
         let row = |record: &Record| RejectedRow {
@@ -222,7 +222,7 @@ impl<D: Database> Outbox<D> {
         let mut progress = self.tables.progress.subscribe();
         loop {
             // The sender updates `progress` only between transactions, so it is consistent with the table.
-            let tx = self.tables.store.transaction().await?;
+            let tx = self.tables.store.internal_transaction().await?;
             let (seq, offset) = progress.borrow_and_update().locate(row)?;
             let oldest = self.tables.oldest_pending(&tx).await?;
             tx.commit().await?;
@@ -242,7 +242,7 @@ impl<D: Database> Outbox<D> {
         let mut progress = self.tables.progress.subscribe();
         loop {
             self.check_sender()?;
-            let tx = self.tables.store.transaction().await?;
+            let tx = self.tables.store.internal_transaction().await?;
             let oldest = self.tables.oldest_pending(&tx).await?;
             tx.commit().await?;
             if oldest.is_none() {

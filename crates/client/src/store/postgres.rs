@@ -2,18 +2,22 @@
 
 use std::error::Error as _;
 use std::ops::Deref;
+use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::try_join_all;
+use rustls::{ClientConfig, RootCertStore};
 use tokio_postgres::error::{Severity, SqlState};
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error, Row};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::database::{Database, Driver, Record, SqlValue};
+use super::database::{Database, Driver, Isolation, Record, SqlValue};
 use super::error::StoreError;
+use super::postgres_url::ConnectionString;
 use super::schema::Dialect;
 use super::transaction::{Store, StoreOptions, Transaction};
+use crate::tls::{TlsClientConfigError, TlsTrustStore, add_ca_file, client_config};
 
 /// A [`Store`] in a PostgreSQL database.
 pub type PostgresStore = Store<Postgres>;
@@ -27,8 +31,12 @@ impl Store<Postgres> {
     /// [`tokio_postgres::Config`]. The store does not reconnect; see [`StoreError::ConnectionLost`]. Set
     /// `keepalives_idle` and `tcp_user_timeout` to limit the wait for a server that has become unreachable.
     ///
-    /// TLS is used if the server offers it, and `sslmode=require` insists on it. Unlike with libpq, the certificate and
-    /// host name are then always verified, against [`StoreOptions::trust`].
+    /// TLS is used if the server offers it, and the `sslmode` values `require`, `verify-ca` and `verify-full` insist on
+    /// it. Unlike with libpq, the certificate and host name are then always verified: against the file `sslrootcert`, or
+    /// else [`StoreOptions::trust`].
+    ///
+    /// Transactions that the caller receives have the database's default isolation level. The library's own are always
+    /// read committed.
     ///
     /// # Errors
     /// [`StoreError::Postgres`], [`StoreError::Tls`] or [`StoreError::NewerSchema`].
@@ -53,10 +61,12 @@ impl Store<Postgres> {
     /// As [`PostgresStore::connect`].
     pub async fn connect_with(url: &str, options: StoreOptions) -> Result<Self, StoreError> {
         let trust = options.trust.clone();
-        let tls = tokio::task::spawn_blocking(move || trust.config()).await.map_err(|_| StoreError::TaskEnded)?;
-        let mut tls = Arc::unwrap_or_clone(tls.map_err(|error| StoreError::Tls(Arc::new(error)))?);
+        let ConnectionString { text, root_certificates } = ConnectionString::new(url);
+        let tls = tokio::task::spawn_blocking(move || tls_config(root_certificates.as_deref(), &trust));
+        let mut tls =
+            tls.await.map_err(|_| StoreError::TaskEnded)?.map_err(|error| StoreError::Tls(Arc::new(error)))?;
         tls.alpn_protocols = vec![b"postgresql".to_vec()];
-        let connected = tokio_postgres::connect(url, MakeRustlsConnect::new(tls)).await;
+        let connected = tokio_postgres::connect(&text, MakeRustlsConnect::new(tls)).await;
         let (client, connection) = connected.map_err(|error| StoreError::Postgres(Arc::new(error)))?;
         tokio::spawn(async move {
             if let Err(error) = connection.await {
@@ -65,6 +75,13 @@ impl Store<Postgres> {
         });
         Self::prepare(Postgres(client), &options).await
     }
+}
+
+fn tls_config(root_certificates: Option<&Path>, trust: &TlsTrustStore) -> Result<ClientConfig, TlsClientConfigError> {
+    let Some(path) = root_certificates else { return trust.config().map(Arc::unwrap_or_clone) };
+    let mut roots = RootCertStore::empty();
+    add_ca_file(&mut roots, path)?;
+    client_config(roots)
 }
 
 impl Deref for Transaction<Postgres> {
@@ -92,8 +109,12 @@ impl Database for Postgres {}
 impl Driver for Postgres {
     const DIALECT: Dialect = Dialect::Postgres;
 
-    async fn begin(&self) -> Result<(), StoreError> {
-        Ok(self.0.batch_execute("BEGIN").await?)
+    async fn begin(&self, isolation: Isolation) -> Result<(), StoreError> {
+        let sql = match isolation {
+            Isolation::Default => "BEGIN",
+            Isolation::ReadCommitted => "BEGIN ISOLATION LEVEL READ COMMITTED",
+        };
+        Ok(self.0.batch_execute(sql).await?)
     }
 
     async fn commit(&self) -> Result<(), StoreError> {

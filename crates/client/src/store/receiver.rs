@@ -198,7 +198,7 @@ impl<D: Database> InboxReceiver<D> {
         tables: Arc<InboxTables<D>>,
         mut settings: ReceiverSettings,
     ) -> Result<(Self, Option<RawSubscription>), InboxError> {
-        let tx = tables.store.transaction().await?;
+        let tx = tables.store.internal_transaction().await?;
         let saved = tables.position(&tx).await?;
         tx.commit().await?;
         let requested = match (&saved, settings.start.unwrap_or(settings.default_start)) {
@@ -216,7 +216,7 @@ impl<D: Database> InboxReceiver<D> {
         let (stream_id, end) = greeting.stream_id.clone().zip(greeting.end_offset).ok_or(InboxError::NotDurable)?;
         let first = requested.unwrap_or(end);
 
-        let tx = tables.store.transaction().await?;
+        let tx = tables.store.internal_transaction().await?;
         let sql = "INSERT INTO streamcast_subscriber_state (streamcast_stream, streamcast_subscriber_id, \
              streamcast_last_received_offset, streamcast_stream_id) VALUES ($1, $2, $3 - 1, $4) ON CONFLICT DO NOTHING";
         tx.run(sql, tables.key.with([first.into(), stream_id.as_str().into()])).await?;

@@ -8,7 +8,7 @@ use rusqlite::{Connection, params_from_iter};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 
-use super::database::{Database, Driver, Record, SqlValue};
+use super::database::{Database, Driver, Isolation, Record, SqlValue};
 use super::error::StoreError;
 use super::schema::Dialect;
 use super::transaction::{Store, StoreOptions, Transaction};
@@ -105,7 +105,7 @@ impl Database for Sqlite {}
 impl Driver for Sqlite {
     const DIALECT: Dialect = Dialect::Sqlite;
 
-    async fn begin(&self) -> Result<(), StoreError> {
+    async fn begin(&self, _: Isolation) -> Result<(), StoreError> {
         self.with_connection(|db| db.execute_batch("BEGIN IMMEDIATE")).await
     }
 

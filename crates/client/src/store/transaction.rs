@@ -7,9 +7,12 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use super::database::{Database, Record, SqlValue};
+use super::database::{Database, Isolation, Record, SqlValue};
 use super::error::StoreError;
-use super::schema::{SCHEMA_VERSION, store_ddl};
+use super::schema::{Dialect, SCHEMA_VERSION, store_ddl};
+
+/// Key of the PostgreSQL advisory lock under which the tables are created.
+const SCHEMA_LOCK_KEY: i64 = i64::from_be_bytes(*b"strmcast");
 
 /// Settings of a [`Store`].
 #[derive(Debug, Clone)]
@@ -70,7 +73,11 @@ impl<D: Database> Store<D> {
     pub(super) async fn prepare(driver: D, options: &StoreOptions) -> Result<Self, StoreError> {
         let (lock, busy_timeout, runtime) = (Arc::default(), options.busy_timeout, Handle::current());
         let store = Self(Arc::new(StoreConnection { driver, lock, busy_timeout, runtime }));
-        let tx = store.transaction().await?;
+        let tx = store.internal_transaction().await?;
+        if D::DIALECT == Dialect::Postgres {
+            // Concurrent `CREATE TABLE IF NOT EXISTS` statements collide.
+            tx.run("SELECT FROM pg_advisory_xact_lock($1)", vec![SCHEMA_LOCK_KEY.into()]).await?;
+        }
         if options.create_tables {
             for statement in store_ddl(D::DIALECT) {
                 tx.run(&statement, Vec::new()).await?;
@@ -91,20 +98,30 @@ impl<D: Database> Store<D> {
     /// # Errors
     /// [`StoreError::Busy`] if the open transaction does not end in time, or the database's error.
     pub async fn transaction(&self) -> Result<Transaction<D>, StoreError> {
+        self.begin(self.lock_in_time().await?, Isolation::Default).await
+    }
+
+    /// Like [`Store::transaction`], for the library's statements only.
+    pub(super) async fn internal_transaction(&self) -> Result<Transaction<D>, StoreError> {
+        self.begin(self.lock_in_time().await?, Isolation::ReadCommitted).await
+    }
+
+    async fn lock_in_time(&self) -> Result<OwnedMutexGuard<()>, StoreError> {
         let limit = self.0.busy_timeout;
         let lock = tokio::time::timeout(limit, Arc::clone(&self.0.lock).lock_owned());
-        self.begin(lock.await.map_err(|_| StoreError::Busy(limit))?).await
+        lock.await.map_err(|_| StoreError::Busy(limit))
     }
 
-    /// Like [`Store::transaction`] without the time limit, so that a long transaction does not stop a background task.
+    /// Like [`Store::internal_transaction`] without the time limit, so that a long transaction does not stop a background
+    /// task.
     pub(super) async fn background_transaction(&self) -> Result<Transaction<D>, StoreError> {
-        self.begin(Arc::clone(&self.0.lock).lock_owned().await).await
+        self.begin(Arc::clone(&self.0.lock).lock_owned().await, Isolation::ReadCommitted).await
     }
 
-    async fn begin(&self, lock: OwnedMutexGuard<()>) -> Result<Transaction<D>, StoreError> {
+    async fn begin(&self, lock: OwnedMutexGuard<()>, isolation: Isolation) -> Result<Transaction<D>, StoreError> {
         // Created first, so that a cancelled `BEGIN` is rolled back.
         let tx = Transaction { store: self.clone(), lock: Some(lock), on_commit: Vec::new(), is_incomplete: false };
-        tx.driver().begin().await?;
+        tx.driver().begin(isolation).await?;
         Ok(tx)
     }
 }

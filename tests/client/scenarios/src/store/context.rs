@@ -83,6 +83,8 @@ async fn run_on<D: TestDatabase>(client: Client, location: String, scenario: &st
         "store/inbox_errors" => errors::inbox_errors(t).await,
         "store/recreated_stream" => errors::recreated_stream(t).await,
         "store/lost_postgres_connection" => errors::lost_postgres_connection(t).await,
+        "store/enqueue_during_reconciliation" => errors::enqueue_during_reconciliation(t).await,
+        "store/concurrent_consumers" => errors::concurrent_consumers(t).await,
         "store/hand_over" => handover::hand_over(t).await,
         "store/take_over" => handover::take_over(t).await,
         "store/ddl" => handover::print_ddl(),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use serde_json::{Value, json};
-use streamcast_client::{InboxError, OutboxError, Start, StoreError, StoreOptions};
+use streamcast_client::{Client, InboxError, OutboxError, Start, StoreError, StoreOptions};
 
 use super::context::{Context, TestDatabase, process, until};
 use crate::{Outcome, row, server};
@@ -228,4 +228,53 @@ pub(super) async fn lost_postgres_connection<D: TestDatabase>(t: &Context<D>) ->
     let store = t.open(StoreOptions::default()).await?;
     assert_eq!(t.client.outbox("x", "w").open(&store)?.pending().await?, 0);
     process(&t.inbox().open(&store).await?, 1..=1).await
+}
+
+/// The sender's first update of the publisher's state waits for another connection's enqueue, which then commits.
+pub(super) async fn enqueue_during_reconciliation<D: TestDatabase>(t: &Context<D>) -> Outcome {
+    let other = t.open(StoreOptions::default()).await?;
+    let observer = t.open(StoreOptions::default()).await?;
+    let offline = Client::new("ws://127.0.0.1:1")?.outbox("x", "w").open(&other)?;
+    t.enqueue(&t.offline_outbox()?, 1..=1).await?;
+    let mut tx = other.transaction().await?;
+    let is_default = "SELECT count(*) WHERE current_setting('transaction_isolation') = current_setting('default_transaction_isolation')";
+    assert_eq!(D::integer(&tx, is_default).await?, 1);
+    offline.send(&mut tx, &row(2, None)).await?;
+    let outbox = t.outbox()?;
+    while D::integer(&observer.transaction().await?, "SELECT count(*) FROM pg_locks WHERE NOT granted").await? == 0 {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    tx.commit().await?;
+    outbox.flush().await?;
+    t.expect_output(1..=2).await
+}
+
+/// Consumers on several connections process each row once, and none gets an error.
+pub(super) async fn concurrent_consumers<D: TestDatabase>(t: &Context<D>) -> Outcome {
+    const ROWS: u64 = 200;
+    t.publish(1..=ROWS).await?;
+    let (sender, mut processed) = tokio::sync::mpsc::unbounded_channel();
+    let consume = || async {
+        let store = t.open(StoreOptions::default()).await?;
+        let inbox = t.inbox().poll_interval(Duration::from_millis(20)).open(&store).await?;
+        loop {
+            let (received, tx) = inbox.recv::<Value>().await?;
+            tx.commit().await?;
+            if sender.send(received.offset).is_err() {
+                return Outcome::Ok(());
+            }
+        }
+    };
+    let collect = async {
+        let mut offsets = Vec::new();
+        while (offsets.len() as u64) < ROWS {
+            offsets.extend(processed.recv().await.flatten());
+        }
+        offsets.sort_unstable();
+        assert_eq!(offsets, Vec::from_iter(1..=ROWS));
+    };
+    tokio::select! {
+        ended = futures_util::future::try_join_all([(); 4].map(|()| consume())) => ended.map(drop),
+        () = collect => Ok(()),
+    }
 }
