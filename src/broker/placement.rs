@@ -22,6 +22,7 @@ impl RequestRouter for GroupRouter {
         let stream = match request {
             RoutedRequest::WebSocket(target) => Some(target.name.as_str()),
             RoutedRequest::Http(stream) => stream,
+            RoutedRequest::Ticket => None,
         };
         let Some(group) = stream.and_then(|name| self.config.foreign_group(name)) else {
             return self.own.route(request);

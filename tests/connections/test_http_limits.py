@@ -53,7 +53,11 @@ class HttpMemoryBudget(AsyncTestCase):
         peer.settimeout(TIMEOUT_S)
         peer.connect(("127.0.0.1", broker.port))
         peer.sendall(f"GET /v1/streams/r/entries?{query} HTTP/1.1\r\nHost: localhost\r\nAccept: {accept}\r\n\r\n".encode())
-        return peer.recv(12)[-3:]
+        head = b""
+        while not head.endswith(b"\r\n\r\n") and (byte := peer.recv(1)):
+            head += byte
+        # A refused event stream has its status in a header.
+        return head.partition(b"streamcast-status: ")[2][:3] or head[9:12]
 
     async def test_large_filters_get_429_when_the_filter_budget_is_used_up(self):
         def where(values: int) -> str:

@@ -91,8 +91,8 @@ class Abuser:
 
     async def open_event_streams(self) -> None:
         sent = request("GET", "/v1/streams/noisy.0/entries", self.headers | {"Accept": "text/event-stream"})
-        while b" 429 " not in (status := await (await self.socket(sent)).readline()):
-            assert b" 200 " in status, status
+        while b"streamcast-status: 429" not in (head := await (await self.socket(sent)).readuntil(b"\r\n\r\n")):
+            assert b" 200 " in head and b"streamcast-status" not in head, head
 
     async def open_idle_connections(self) -> None:
         for _, sent in zip(range(IDLE_CONNECTIONS), itertools.cycle([b"", b"GET /healthz HT", request("GET", "/healthz")])):

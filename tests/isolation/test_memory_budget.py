@@ -52,9 +52,9 @@ class MemoryBudget(AsyncTestCase):
             reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
             self.addCleanup(writer.close)
             writer.write(b"GET /v1/streams/r/entries HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
-            if b" 200 " not in (status := await with_timeout(reader.readline())):
+            if b"streamcast-status" in (head := await with_timeout(reader.readuntil(b"\r\n\r\n"))):
                 break
-        self.assertIn(b" 429 ", status)
+        self.assertIn(b"streamcast-status: 429", head)
         self.assertGreater(opened, 200)
         await self.assert_contained("waiting_readers")
 

@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 
 from relay.relay_case import RelayTestCase, offsets, take, until_closed
-from security.auth_fixtures import request
+from security.auth_fixtures import answers, request
 from support.broker import TWO_CORES, A, Broker, Closed, Refused, http, rows, stream, with_timeout
 from support.certificates import certificate
 from support.settings import BINARY
@@ -106,6 +106,45 @@ class Access(RelayTestCase):
         self.assertEqual(offsets(await take(peer, 1)), [1])
         subprocess.run([BINARY, "keys", "revoke", reader, "--file", self.home / "keys"], check=True, capture_output=True)
         self.assertEqual((await until_closed(peer))[1].code, 4401)
+
+    async def test_tickets_work_whichever_servers_have_a_policy(self):
+        user, reader = self.key("keys", "user", "data.*=r"), self.key("keys", "reader", "data.read=r")
+        (self.home / "token").write_text(reader)
+        keys = ["--keys", self.home / "keys"]
+        origin = await self.enterAsyncContext(Broker(stream("r", A), args=[*TWO_CORES, *keys]))
+
+        async def ticket(relay: Broker, key: str) -> str:
+            response = await http(relay.port, "POST", "/v1/tickets", headers=bearer(key), body=b"")
+            self.assertEqual(response.code, 201, response.text)
+            return f"ticket={json.loads(response.text)['ticket']}"
+
+        for args in [], keys:
+            relay = await self.relay(origin, section={"token_file": str(self.home / "token"), "streams": ["r"]}, args=args)
+            await self.subscribe(relay, headers=bearer(reader))
+            self.assertEqual((await http(relay.port, "POST", "/v1/tickets", headers=bearer(f"{user}x"), body=b"")).code, 401)
+            subscriber, _ = await self.subscribe(relay, f"?{await ticket(relay, reader)}")
+            publishing = f"?publish&{await ticket(relay, user)}"
+            publisher, _ = await self.subscribe(relay, publishing)
+            publisher.send(rows(1, 1, "by ticket").encode())
+            self.assertIn(b"by ticket", (await take(subscriber, 1))[0])
+            for query, status in (publishing, "401"), (f"?publish&{await ticket(relay, reader)}", "403"):
+                with self.assertRaisesRegex(Refused, status):
+                    await relay.attach("r", query)
+            events = request("GET", f"/v1/streams/r/entries?{await ticket(relay, reader)}", {"Accept": "text/event-stream"})
+            for _ in range(2):
+                self.assertIn(b"by ticket", await answers(relay.port, events, until=b"by ticket", quiet=0))
+
+    async def test_event_stream_is_told_to_retry_while_the_origin_is_down(self):
+        origin = await self.origin()
+        relay = await self.relay(origin, args=["--allow-origin", "https://app.test"])
+        headers = {"Accept": "text/event-stream", "Origin": "https://app.test"}
+        self.assertEqual((await http(relay.port, "GET", "/v1/streams/missing/entries", headers=headers)).code, 404)
+        origin.kill()
+        response = await http(relay.port, "GET", "/v1/streams/r/entries", headers=headers)
+        self.assertEqual(response.code, 200)
+        names = "content-type", "streamcast-status", "cache-control", "access-control-allow-origin"
+        self.assertEqual([response.headers[name] for name in names], ["text/event-stream", "503", "no-store", "https://app.test"])
+        self.assertRegex(response.text, r'\A: 503 \{.*"unavailable".*\}\nretry: 1000\n\n\Z')
 
     async def test_revocation_at_the_relay_ends_forwarded_requests(self):
         origin = await self.origin()

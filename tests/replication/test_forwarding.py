@@ -143,6 +143,27 @@ class ForwardingTests(FollowerCase):
                 await follower.attach("r", query)
         await follower.attach("r", f"?publish&ticket={ticket(follower, 'ops')}")
 
+    async def test_ticket_reopens_its_event_stream_after_each_handover(self):
+        first, second = await self.pair(has_policy=True)
+        sent = request("GET", f"{ENTRIES}?ticket={ticket(first, 'ann')}", {"Accept": "text/event-stream"})
+
+        async def reopen(node: Node) -> None:
+            async with asyncio.timeout(TIMEOUT_S):
+                while b": follows" not in (found := await answers(node.port, sent, until=b"\n\n", quiet=0)):
+                    self.assertEqual(codes(found), [200])
+                    self.assertIn(b"\nretry: ", found)
+                    await asyncio.sleep(0.05)
+
+        await reopen(second)
+        # Another request cannot use the ticket on the follower, which now holds it for this stream.
+        self.assertEqual(codes(await answers(second.port, upgrade("/r?" + sent.split()[1].decode().split("?")[1]))), [401])
+        await in_thread(first.tool, "cluster", "handover", "--to", "b")
+        await reopen(second)
+        await first.restart()
+        await in_thread(second.tool, "cluster", "handover", "--to", "a")
+        await reopen(second)
+        await reopen(first)
+
     async def test_quotas_apply_through_a_follower_and_after_a_handover(self):
         leader, follower = await self.pair(has_policy=True, quotas="streams = 1\nconnections = 1")
 

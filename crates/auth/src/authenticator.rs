@@ -414,6 +414,22 @@ impl Authenticator {
         self.0.event_stream_tickets.renew(ticket, principal, Instant::now());
     }
 
+    /// Encrypts the identity of a ticket's `principal` for the node to which its event stream is forwarded. Returns `None`
+    /// without replication.
+    #[must_use]
+    pub fn seal_ticket_holder(&self, principal: &Principal) -> Option<String> {
+        group_tickets::issue(self.group_secret()?, principal, SystemTime::now())
+    }
+
+    /// Renews `ticket` for the result of another node's [`Self::seal_ticket_holder`]. The caller must have verified that a
+    /// node of the group has just sent both.
+    pub fn adopt_ticket(&self, ticket: EventStreamTicket, sealed_holder: &str) {
+        if let Some(holder) = self.group_secret().and_then(|secret| group_tickets::principal_of(secret, sealed_holder))
+        {
+            self.renew_ticket(ticket, &holder);
+        }
+    }
+
     /// Returns the number of tickets that can reopen an event stream.
     #[must_use]
     pub fn event_stream_tickets(&self) -> usize {
@@ -588,7 +604,8 @@ impl AuthenticatorInner {
         if self.is_delegating {
             return Some(principal);
         }
-        self.policy()?.revalidate(&principal, SystemTime::now())
+        let current = self.policy()?.revalidate(&principal, SystemTime::now())?;
+        Some(current.with_authorization(principal.authorization()))
     }
 
     fn count_failure(&self, head: &AuthRequestHead<'_>) {

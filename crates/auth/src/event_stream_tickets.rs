@@ -45,7 +45,9 @@ pub(crate) struct EventStreamTicketStore(Mutex<RenewedTickets>);
 struct RenewedTickets {
     /// Each ticket's principal and expiry time.
     tickets: HashMap<EventStreamTicket, (Principal, Instant)>,
+    /// Sum of the weights of the tickets, per principal and in all.
     per_principal: HashMap<String, usize>,
+    weight: usize,
     next_sweep: Option<Instant>,
 }
 
@@ -53,12 +55,13 @@ impl EventStreamTicketStore {
     /// Keeps `ticket` valid for another [`RECONNECT_WINDOW`]. A principal gets a new entry only while it has fewer than
     /// remain free, so it cannot take more than half.
     pub(crate) fn renew(&self, ticket: EventStreamTicket, principal: &Principal, now: Instant) {
-        let RenewedTickets { tickets, per_principal, .. } = &mut *self.swept(now);
+        let RenewedTickets { tickets, per_principal, weight, .. } = &mut *self.swept(now);
         if !tickets.contains_key(&ticket) {
-            if per_principal.get(principal.name()).copied().unwrap_or(0) + tickets.len() >= MAX_TICKETS {
+            if per_principal.get(principal.name()).copied().unwrap_or(0) + *weight >= MAX_TICKETS {
                 return;
             }
-            *per_principal.entry(principal.name().to_owned()).or_default() += 1;
+            *per_principal.entry(principal.name().to_owned()).or_default() += principal.ticket_weight();
+            *weight += principal.ticket_weight();
         }
         tickets.insert(ticket, (principal.clone(), now + RECONNECT_WINDOW));
     }
@@ -75,12 +78,13 @@ impl EventStreamTicketStore {
 
     fn swept(&self, now: Instant) -> MutexGuard<'_, RenewedTickets> {
         let mut renewed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let RenewedTickets { tickets, per_principal, next_sweep } = &mut *renewed;
+        let RenewedTickets { tickets, per_principal, weight, next_sweep } = &mut *renewed;
         if next_sweep.is_none_or(|at| at <= now) {
             *next_sweep = Some(now + SWEEP_INTERVAL);
             for (_, (principal, _)) in tickets.extract_if(|_, (_, expires_at)| *expires_at <= now) {
+                *weight -= principal.ticket_weight();
                 if let Some(count) = per_principal.get_mut(principal.name()) {
-                    *count -= 1;
+                    *count -= principal.ticket_weight();
                 }
             }
             per_principal.retain(|_, count| *count > 0);

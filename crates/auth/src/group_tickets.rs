@@ -35,6 +35,16 @@ pub(crate) fn issue(secret: &GroupSecret, principal: &Principal, now: SystemTime
     Some(BASE64URL_NOPAD.encode(&secret.encrypt(serde_json::to_vec(&contents).ok()?)?))
 }
 
+/// Returns the principal of a ticket, without grants, and without checking that it is unused and has not expired.
+pub(crate) fn principal_of(secret: &GroupSecret, ticket: &str) -> Option<Principal> {
+    decrypt(secret, ticket).map(|(_, contents)| contents.identity.into_principal())
+}
+
+fn decrypt(secret: &GroupSecret, ticket: &str) -> Option<([u8; NONCE_LEN], TicketContents)> {
+    let (nonce, plaintext) = secret.decrypt(&BASE64URL_NOPAD.decode(ticket.as_bytes()).ok()?)?;
+    Some((nonce, streamcast_proto::json::deserialize(&plaintext[..]).ok()?))
+}
+
 /// The unexpired tickets that this node has redeemed, by issue time and nonce. The limit on issuing bounds their number.
 #[derive(Default)]
 pub(crate) struct RedeemedTickets(Mutex<BTreeSet<(SystemTime, [u8; NONCE_LEN])>>);
@@ -42,8 +52,7 @@ pub(crate) struct RedeemedTickets(Mutex<BTreeSet<(SystemTime, [u8; NONCE_LEN])>>
 impl RedeemedTickets {
     /// Consumes a ticket and returns its principal, without grants; `None` if the ticket is forged, used or expired.
     pub(crate) fn redeem(&self, secret: &GroupSecret, ticket: &str, now: SystemTime) -> Option<Principal> {
-        let (nonce, plaintext) = secret.decrypt(&BASE64URL_NOPAD.decode(ticket.as_bytes()).ok()?)?;
-        let TicketContents { issued, identity } = streamcast_proto::json::deserialize(&plaintext[..]).ok()?;
+        let (nonce, TicketContents { issued, identity }) = decrypt(secret, ticket)?;
         let is_expired = |issued: SystemTime| issued + TICKET_LIFETIME <= now;
         let mut redeemed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         while redeemed.first().is_some_and(|(issued, _)| is_expired(*issued)) {

@@ -20,7 +20,21 @@ struct PrincipalInner {
     expires: Option<SystemTime>,
     method: AuthMethod,
     rule: Option<AccessRule>,
+    authorization: Option<AuthorizationHeader>,
 }
+
+/// The value of an `Authorization` header, which is never printed.
+#[derive(Clone, PartialEq, Eq)]
+struct AuthorizationHeader(Arc<[u8]>);
+
+impl std::fmt::Debug for AuthorizationHeader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("AuthorizationHeader")
+    }
+}
+
+/// Size of a kept `Authorization` header that counts as one further ticket.
+const AUTHORIZATION_BYTES_PER_TICKET: usize = 2 << 10;
 
 type AccessCheck = dyn Fn(AuthAction, AuthResource<'_>) -> bool + Send + Sync;
 
@@ -74,6 +88,7 @@ impl Principal {
             expires,
             method: AuthMethod::Unauthenticated,
             rule: None,
+            authorization: None,
         }))
     }
 
@@ -94,6 +109,27 @@ impl Principal {
     #[must_use]
     pub fn may_allow(&self, action: AuthAction) -> bool {
         self.0.rule.is_some() || !self.0.grants.patterns(action).is_empty()
+    }
+
+    /// Keeps the `Authorization` header that the principal presented, so that a relay can send it upstream in place of a
+    /// ticket.
+    #[must_use]
+    pub fn with_authorization(mut self, header: Option<&[u8]>) -> Self {
+        if let Some(header) = header {
+            Arc::make_mut(&mut self.0).authorization = Some(AuthorizationHeader(header.into()));
+        }
+        self
+    }
+
+    /// Returns the header that [`Self::with_authorization`] has kept.
+    #[must_use]
+    pub fn authorization(&self) -> Option<&[u8]> {
+        self.0.authorization.as_ref().map(|header| &*header.0)
+    }
+
+    /// Returns the number of tickets that one for this principal counts as, which bounds the memory of kept headers.
+    pub(crate) fn ticket_weight(&self) -> usize {
+        1 + self.authorization().map_or(0, <[u8]>::len) / AUTHORIZATION_BYTES_PER_TICKET
     }
 
     /// Sets the method with which the principal authenticated.

@@ -26,15 +26,18 @@ struct IssuedTickets {
     /// Each ticket's principal and expiry time.
     tickets: HashMap<TicketHash, (Principal, Instant)>,
     by_expiry: BTreeSet<(Instant, TicketHash)>,
+    /// Sum of the weights of the tickets, per principal and in all.
     per_principal: HashMap<String, usize>,
+    weight: usize,
 }
 
 impl IssuedTickets {
     fn remove(&mut self, hash: TicketHash) -> Option<Principal> {
         let (principal, expires_at) = self.tickets.remove(&hash)?;
         self.by_expiry.remove(&(expires_at, hash));
+        self.weight -= principal.ticket_weight();
         if let Some(count) = self.per_principal.get_mut(principal.name()) {
-            *count -= 1;
+            *count -= principal.ticket_weight();
             if *count == 0 {
                 self.per_principal.remove(principal.name());
             }
@@ -58,7 +61,7 @@ impl TicketStore {
         let mut issued = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         issued.remove_expired(now);
         let count = issued.per_principal.get(principal.name()).copied().unwrap_or(0);
-        if count + issued.tickets.len() >= MAX_TICKETS {
+        if count + issued.weight >= MAX_TICKETS {
             return None;
         }
         let mut random = [0; 32];
@@ -67,7 +70,8 @@ impl TicketStore {
         let hash = TicketHash::from(Sha256::digest(&ticket));
         issued.tickets.insert(hash, (principal.clone(), now + TICKET_LIFETIME));
         issued.by_expiry.insert((now + TICKET_LIFETIME, hash));
-        issued.per_principal.insert(principal.name().to_owned(), count + 1);
+        issued.per_principal.insert(principal.name().to_owned(), count + principal.ticket_weight());
+        issued.weight += principal.ticket_weight();
         Some(ticket)
     }
 
@@ -94,6 +98,14 @@ mod tests {
         assert_eq!(tickets.redeem(&ticket, now), None);
         let late = tickets.issue(&me, now).unwrap();
         assert_eq!(tickets.redeem(&late, now + TICKET_LIFETIME), None);
+    }
+
+    #[test]
+    fn large_authorization_header_counts_as_several_tickets() {
+        let (tickets, now) = (TicketStore::default(), Instant::now());
+        let me = Principal::new("me", GrantSet::all(), None).with_authorization(Some(&[b'x'; 15 << 10]));
+        assert_eq!(std::iter::from_fn(|| tickets.issue(&me, now)).count(), MAX_TICKETS / 16);
+        assert!(tickets.issue(&me, now + TICKET_LIFETIME).is_some());
     }
 
     #[test]

@@ -182,6 +182,10 @@ impl PubSubSessionHandler {
             if publish || self.streams.find(&stream).is_none() {
                 return UpgradeDecision::HandOff;
             }
+            // Without a policy, a ticket is the upstream server's, and a subscriber needs none.
+            if !self.context.authenticator.has_policy() {
+                head.target = without_ticket(&head.target);
+            }
         }
         if let Some(is_foreign) = &self.context.is_foreign_stream {
             let path = head.target.split(|byte| *byte == b'?').next().unwrap_or_default();

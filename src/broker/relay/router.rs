@@ -30,6 +30,7 @@ impl RequestRouter for RelayRouter {
             RoutedRequest::WebSocket(target) => self.forward(self.node.group_of(&target.name)),
             RoutedRequest::Http(Some(stream)) => self.forward(self.node.group_of(stream)),
             RoutedRequest::Http(None) => self.forward(self.node.unrestricted_group()),
+            RoutedRequest::Ticket => self.forward(self.node.unrestricted_group().or(self.node.groups.first())),
         };
         std::future::ready(route).boxed()
     }

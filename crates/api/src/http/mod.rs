@@ -11,6 +11,7 @@ pub(crate) mod console;
 pub(crate) mod content_encoding;
 pub(crate) mod control;
 pub(crate) mod cors;
+mod event_stream_retry;
 mod forward;
 mod forwarded_prefix;
 pub(crate) mod host;

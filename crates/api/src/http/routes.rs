@@ -9,7 +9,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
-use axum::http::{HeaderValue, Method, Request, Response, StatusCode, Version};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use axum::response::IntoResponse as _;
 use axum::routing::{get, post};
 use http_body_util::Limited;
@@ -38,7 +38,7 @@ use super::response::{
     not_found, text, with_content_type, with_header,
 };
 use super::settings::HttpSettings;
-use super::{batches, console, control, cors, host, iceberg_catalog, normalize, openapi, page};
+use super::{batches, console, control, cors, event_stream_retry, host, iceberg_catalog, normalize, openapi, page};
 use crate::admin::{ADMIN_API_PREFIX, AdminEndpoint};
 use crate::query::{QUERY_PATH, QueryEndpoint};
 
@@ -46,7 +46,7 @@ use crate::query::{QUERY_PATH, QueryEndpoint};
 const DEFAULT_STATS_PATH: &str = "/stats";
 
 /// Path at which callers obtain single-use WebSocket tickets.
-const TICKETS_PATH: &str = "/v1/tickets";
+pub(super) const TICKETS_PATH: &str = "/v1/tickets";
 
 /// State shared by all HTTP connections: settings, limits, counters and the router.
 pub(crate) struct HttpRequestDispatcher {
@@ -123,6 +123,7 @@ impl HttpRequestDispatcher {
         }
         let route = self.route_label(&request);
         let deferred = upgrade::WebSocketUpgradeRejection::of(&request);
+        let is_event_stream = route == "batches" && batches::is_event_stream_request(&request);
         let response = if cors::is_allowed_origin(&request, &self.settings.authenticator) {
             // Box the future for cross-origin requests, which are rare, so that it does not enlarge the future of every
             // request.
@@ -145,6 +146,7 @@ impl HttpRequestDispatcher {
                     Some(_) => WebSocketCloseReason::LeaderUnavailable,
                 })
             }
+            _ if is_event_stream => event_stream_retry::retry_if_temporary(response),
             _ => response,
         }
     }
@@ -212,6 +214,9 @@ impl HttpRequestDispatcher {
                 self.confirm_refusal(label, self.serve(request, caller.clone()).await).await
             }
         };
+        if event_stream_retry::is_temporary(response.status()) {
+            caller.renew_ticket();
+        }
         if let Some(prefix) = prefix {
             prefix.apply(response.headers_mut());
         }
@@ -356,14 +361,18 @@ impl HttpRequestDispatcher {
     }
 
     /// Issues a ticket with which the caller can open one WebSocket (`docs/reference/policy-file.md`, "Tickets").
-    fn ticket(&self, caller: &AuthenticatedHttpCaller) -> Response<Body> {
+    fn ticket(&self, caller: &AuthenticatedHttpCaller, headers: &HeaderMap) -> Response<Body> {
         if !self.settings.authenticator.has_policy() {
             return error_envelope(StatusCode::NOT_FOUND, "not_found");
         }
         if caller.principal().is_anonymous() {
             return authentication_required();
         }
-        match self.settings.authenticator.issue_ticket(caller.principal()) {
+        let mut holder = caller.principal().clone();
+        if self.is_edge() {
+            holder = holder.with_authorization(headers.get(AUTHORIZATION).map(HeaderValue::as_bytes));
+        }
+        match self.settings.authenticator.issue_ticket(&holder) {
             Some(ticket) => {
                 let expires_in_s = TICKET_LIFETIME.as_secs();
                 let body = serde_json::json!({"ticket": ticket, "expires_in_s": expires_in_s});
@@ -548,8 +557,8 @@ fn router(settings: &HttpSettings) -> Router<WeakHttpDispatcherRef> {
         )
         .route(
             TICKETS_PATH,
-            post(|State(app): State<WeakHttpDispatcherRef>, caller: AuthenticatedHttpCaller| async move {
-                app.with_app(|app| app.ticket(&caller))
+            post(|State(app): State<WeakHttpDispatcherRef>, caller: AuthenticatedHttpCaller, headers: HeaderMap| async move {
+                app.with_app(|app| app.ticket(&caller, &headers))
             })
             .fallback(|| async { method_not_allowed("POST") }),
         )

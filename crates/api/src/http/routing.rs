@@ -29,6 +29,8 @@ pub trait RequestRouter: Send + Sync {
 pub enum RoutedRequest<'a> {
     /// A WebSocket upgrade with a valid target.
     WebSocket(&'a RequestTarget),
+    /// A request for a ticket, on a relay that has no policy to issue it under.
+    Ticket,
     /// Any other request, with the stream that it names, if any.
     Http(Option<&'a str>),
 }

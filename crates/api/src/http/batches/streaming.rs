@@ -35,7 +35,8 @@ const CURSOR_HEADER: HeaderName = HeaderName::from_static("streamcast-cursor");
 /// Media type of an Arrow IPC stream.
 pub(crate) const ARROW_MEDIA_TYPE: &str = "application/vnd.apache.arrow.stream";
 
-const EVENT_STREAM_MEDIA_TYPE: &str = "text/event-stream";
+/// Media type of server-sent events.
+pub(crate) const EVENT_STREAM_MEDIA_TYPE: &str = "text/event-stream";
 
 /// Interval of keep-alive comments on an idle event stream.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);

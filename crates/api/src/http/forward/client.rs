@@ -8,7 +8,7 @@ use axum::http::header::VIA;
 use axum::http::{HeaderValue, Request};
 use data_encoding::BASE64URL_NOPAD;
 use serde::{Deserialize, Serialize};
-use streamcast_auth::{Authenticator, FORWARDED_HEADER, GroupSecret, unix_seconds};
+use streamcast_auth::{Authenticator, EventStreamTicket, FORWARDED_HEADER, GroupSecret, unix_seconds};
 use streamcast_proto::percent_decode;
 use streamcast_sys::LogRateLimiter;
 
@@ -41,6 +41,8 @@ pub(crate) struct OriginalClient {
     pub(super) socket_principal: Option<String>,
     /// HMAC of the body of such a request. Without it, a captured header would authorize any other body.
     pub(super) body_tag: Vec<u8>,
+    /// The sealed identity behind the ticket of an event stream, if the forwarding node has accepted that ticket.
+    pub(super) ticket_holder: Option<String>,
     /// Number of nodes that have forwarded the request.
     pub(super) hops: usize,
 }
@@ -59,6 +61,7 @@ impl OriginalClient {
             is_control: request.extensions().get::<ControlListenerRequestMarker>().is_some(),
             socket_principal: None,
             body_tag: Vec::new(),
+            ticket_holder: None,
             hops: via.flat_map(|list| list.split(',')).filter(|entry| entry.trim() == VIA_ENTRY).count(),
         }
     }
@@ -121,6 +124,11 @@ pub(crate) fn accept_forwarded<B>(request: &mut Request<B>, authenticator: &Auth
         return;
     };
     request.headers_mut().remove(X_FORWARDED_FOR);
+    if let Some(holder) = client.ticket_holder.take()
+        && let Some(ticket) = EventStreamTicket::of(&request_head(request))
+    {
+        authenticator.adopt_ticket(ticket, &holder);
+    }
     if let Some((principal, node)) = client.socket_principal.as_mut().zip(peer).filter(|_| client.hops == 1) {
         *principal = format!("{principal}@{node}");
     }

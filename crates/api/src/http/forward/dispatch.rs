@@ -4,21 +4,23 @@ use std::ops::ControlFlow;
 
 use axum::body::Body;
 use axum::http::{Request, Response, StatusCode};
-use streamcast_auth::without_ticket;
+use streamcast_auth::{EventStreamTicket, without_ticket};
 use streamcast_proto::{parse_target, percent_decode};
 use streamcast_streams::uuid_from_id;
 
 use super::client::OriginalClient;
 use super::error::ForwardError;
+use super::revocation::EdgeAuthorization;
 use crate::admin::ADMIN_API_PREFIX;
 use crate::admin::transport::MAX_BODY_BYTES;
+use crate::http::auth::caller::{AuthenticatedHttpCaller, request_head};
 use crate::http::batches::BATCH_API_PREFIX;
 use crate::http::body::read_body;
 use crate::http::connection::drain::DrainableBody;
 use crate::http::connection::upgrade::WebSocketUpgradeRejection;
 use crate::http::iceberg_catalog;
 use crate::http::response::{not_found, text};
-use crate::http::routes::HttpRequestDispatcher;
+use crate::http::routes::{HttpRequestDispatcher, TICKETS_PATH};
 use crate::http::routing::{Route, RoutedRequest};
 use crate::query::QUERY_PATH;
 
@@ -26,9 +28,9 @@ impl HttpRequestDispatcher {
     /// Answers a network request that this node does not serve in the usual way, or else hands it back.
     pub(crate) async fn route(
         &self,
-        request: Request<DrainableBody>,
+        mut request: Request<DrainableBody>,
     ) -> ControlFlow<Response<Body>, Request<DrainableBody>> {
-        let client = OriginalClient::of(&request, &self.settings.authenticator);
+        let mut client = OriginalClient::of(&request, &self.settings.authenticator);
         if client.socket_principal.is_some() {
             return ControlFlow::Break(self.respond_to_operator(request.map(Body::new), client).await);
         }
@@ -39,7 +41,20 @@ impl HttpRequestDispatcher {
         if matches!(route, Route::Local) {
             return ControlFlow::Continue(request);
         }
+        client.ticket_holder = self.hold_ticket(&mut request).await;
         ControlFlow::Break(self.forward(request.map(Body::new), &client, route).await)
+    }
+
+    /// Keeps the ticket of an event stream valid on this node while another serves it, so that the stream can reopen
+    /// after a failover. Returns the sealed identity of its holder, whom a new leader does not know.
+    async fn hold_ticket(&self, request: &mut Request<DrainableBody>) -> Option<String> {
+        EventStreamTicket::of(&request_head(request))?;
+        let caller = AuthenticatedHttpCaller::authenticate(&self.settings, request).await.ok()?;
+        caller.renew_ticket();
+        let holder = self.settings.authenticator.seal_ticket_holder(caller.principal());
+        // The serving node checks the grants.
+        request.extensions_mut().insert(EdgeAuthorization { caller, actions: &[], stream: None });
+        holder
     }
 
     /// Replaces a refusal that depends on the streams with 503, unless this node still leads. WebSockets and admin
@@ -94,6 +109,7 @@ impl HttpRequestDispatcher {
             match label {
                 _ if is_always_local(label) => Route::Local,
                 "admin" if uri.path().strip_prefix(ADMIN_API_PREFIX) == Some("status") => Route::Local,
+                "access" if self.is_edge() && uri.path() == TICKETS_PATH => router.route(RoutedRequest::Ticket).await,
                 // Every node refuses a malformed upgrade in the same way.
                 "websocket" => {
                     let target = uri.path_and_query().map_or("/", |target| target.as_str());

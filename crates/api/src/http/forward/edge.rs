@@ -3,8 +3,8 @@
 use std::ops::ControlFlow;
 
 use axum::body::Body;
-use axum::http::header::{HOST, ORIGIN};
-use axum::http::{Method, Request, Response};
+use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
+use axum::http::{HeaderValue, Method, Request, Response};
 use streamcast_auth::{AuthAction, AuthResource, without_ticket};
 use streamcast_proto::target_access;
 
@@ -14,7 +14,7 @@ use super::revocation::EdgeAuthorization;
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::connection::drain::DrainableBody;
 use crate::http::response::authentication_required;
-use crate::http::routes::HttpRequestDispatcher;
+use crate::http::routes::{HttpRequestDispatcher, TICKETS_PATH};
 use crate::http::routing::Route;
 
 impl HttpRequestDispatcher {
@@ -30,7 +30,10 @@ impl HttpRequestDispatcher {
         caller: &AuthenticatedHttpCaller,
     ) -> ControlFlow<Response<Body>, Request<DrainableBody>> {
         let label = self.route_label(&request);
-        if !matches!(label, "websocket" | "batches" | "iceberg" | "query" | "control" | "admin") {
+        let has_policy = self.settings.authenticator.has_policy();
+        let is_upstream_ticket = label == "access" && request.uri().path() == TICKETS_PATH && !has_policy;
+        if !is_upstream_ticket && !matches!(label, "websocket" | "batches" | "iceberg" | "query" | "control" | "admin")
+        {
             return ControlFlow::Continue(request);
         }
         let target = request.uri().path_and_query().map_or("/", |target| target.as_str()).as_bytes();
@@ -49,9 +52,13 @@ impl HttpRequestDispatcher {
             return ControlFlow::Continue(request);
         }
         let client = OriginalClient::of(&request, &self.settings.authenticator);
-        // A ticket is valid only on the server that issued it.
-        if let Ok(uri) = without_ticket(target).try_into() {
+        // With a policy, the ticket is this relay's own. Upstream gets the credentials that it was issued for.
+        if has_policy && let Ok(uri) = without_ticket(target).try_into() {
             *request.uri_mut() = uri;
+        }
+        if let Some(Ok(mut credentials)) = caller.principal().authorization().map(HeaderValue::from_bytes) {
+            credentials.set_sensitive(true);
+            request.headers_mut().insert(AUTHORIZATION, credentials);
         }
         // The relay has checked these headers, and the upstream server does not know its host name or origins.
         request.headers_mut().remove(HOST);
@@ -81,6 +88,7 @@ fn required_access(label: &str, method: &Method, path: &str, target: &[u8]) -> (
         }
         "batches" if path.split('/').nth(4) == Some("entries") => (&[AuthAction::DataPublish], named_stream(path)),
         "batches" => (&[AuthAction::ControlMutate], named_stream(path)),
+        "access" => (&[], None),
         "query" => (&[AuthAction::DataRead], None),
         "control" if is_read => (&[AuthAction::ControlRead], None),
         _ => (

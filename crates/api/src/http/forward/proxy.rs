@@ -31,6 +31,7 @@ use super::upload::SharedRequestBody;
 use crate::http::connection::LongLivedResponseMarker;
 use crate::http::connection::activity::ConnectionTimeoutTracker;
 use crate::http::connection::upgrade::is_websocket_upgrade;
+use crate::http::event_stream_retry::original_status;
 use crate::http::routes::HttpRequestDispatcher;
 use crate::http::routing::{Upstream, UpstreamTrust};
 use crate::http::settings::HttpSettings;
@@ -251,8 +252,8 @@ impl Forwarder {
             self.connector.record_failure(&url, &reason);
             ForwardError::Interrupted
         })?;
-        if response.status() == StatusCode::SERVICE_UNAVAILABLE {
-            self.connector.record_failure(&url, &response.status());
+        if original_status(&response) == StatusCode::SERVICE_UNAVAILABLE {
+            self.connector.record_failure(&url, &StatusCode::SERVICE_UNAVAILABLE);
         }
         prepare_response(&mut response);
         if is_uploading {

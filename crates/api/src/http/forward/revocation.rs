@@ -1,4 +1,5 @@
-//! Ends a request that a relay forwards when its client loses access under the relay's policy.
+//! Ends a request that a relay forwards when its client loses access under the relay's policy, and keeps the
+//! ticket of a forwarded event stream valid.
 
 use streamcast_auth::AuthAction;
 
