@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import select
+import signal
 import socket
 import ssl
 
@@ -121,6 +123,31 @@ class IdleConnections(HealthCase):
                 self.assertEqual((await broker.metrics())["streamcast_evicted_connections_total"], 0)
 
 
+class HandshakeFlood(HealthCase):
+    async def test_health_check_overtakes_waiting_handshakes(self):
+        async with self.broker() as broker:
+            # Signing with this key takes milliseconds, so that the flood is still waiting when the check arrives.
+            cert, key = certificate(broker.home, "server", key_type=("rsa:4096",))
+            broker.adapter.settings["tls"] = InlineTomlTable(cert=cert, key=key)
+            await broker.restart()
+            await broker.ready()
+            context, hello = trusting(cert), client_hello()
+            with contextlib.ExitStack() as sockets:
+                broker.freeze()
+                flood = [sockets.enter_context(socket.create_connection(("127.0.0.1", broker.port), TIMEOUT_S)) for _ in range(2 * FLOOD)]
+                for peer in flood:
+                    peer.sendall(hello)
+                probe = sockets.enter_context(socket.create_connection(("127.0.0.1", broker.port), TIMEOUT_S, ("127.0.0.2", 0)))
+                broker.signal(signal.SIGCONT)
+                with context.wrap_socket(probe, server_hostname="localhost") as secured:
+                    secured.sendall(request("GET", "/readyz"))
+                    self.assertEqual(codes(secured.recv(1000)), [200])
+                answered = select.poll()
+                for peer in flood:
+                    answered.register(peer, select.POLLIN)
+                self.assertLess(len(answered.poll(0)), len(flood) - 10)
+
+
 class FullBroker(HealthCase):
     async def test_only_probes_are_served_when_active_connections_reach_the_limit(self):
         for settings in {"max_connections": 20}, {"prefix": ["prlimit", "--nofile=256"]}:
@@ -129,6 +156,8 @@ class FullBroker(HealthCase):
                 held = [(await broker.attach("r"))[0] for _ in range(limit)]
                 await self.assert_probes_are_answered(broker)
                 self.assertEqual([await status(broker.port, sent) for sent in (INSERT, upgrade("/r"))], [503, 1013])
+                events = await answers(broker.port, request("GET", ENTRIES, {"Accept": "text/event-stream"}), until=b"retry")
+                self.assertRegex(events, rb"(?s)\AHTTP/1.1 200 .*text/event-stream.*\nretry: 1000\n\n")
                 self.assertGreaterEqual((await broker.metrics())["streamcast_http_refused_total"], 2)
                 with self.flood(broker.port, b""):
                     await self.assert_probes_are_answered(broker)

@@ -4,11 +4,16 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+P256 = ("ec", "-pkeyopt", "ec_paramgen_curve:P-256")
 
-def certificate(home: Path, name: str, *, is_authority: bool = False, signer: tuple[Path, Path] | None = None, host: str = "localhost") -> tuple[Path, Path]:
+
+def certificate(
+    home: Path, name: str, *,
+    is_authority: bool = False, signer: tuple[Path, Path] | None = None, host: str = "localhost", key_type: tuple[str, ...] = P256,
+) -> tuple[Path, Path]:
     """Returns the paths of a new certificate for `host` and its key. It is self-signed unless `signer` is given."""
     cert, key = home / f"{name}.pem", home / f"{name}.key"
-    command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2"]
+    command = ["openssl", "req", "-x509", "-newkey", *key_type, "-nodes", "-days", "2"]
     command += ["-subj", f"/CN={name}", "-addext", f"subjectAltName=DNS:{host},IP:127.0.0.1"]
     command += ["-addext", f"basicConstraints=critical,CA:{'TRUE' if is_authority else 'FALSE'}"]
     command += ["-CA", signer[0], "-CAkey", signer[1]] if signer else []

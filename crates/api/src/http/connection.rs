@@ -5,6 +5,7 @@ pub(crate) mod admission;
 pub(crate) mod chunked_body;
 pub(crate) mod drain;
 pub(crate) mod escape;
+mod handshake;
 pub(crate) mod idle;
 pub(crate) mod socket;
 pub(crate) mod upgrade;
@@ -24,13 +25,13 @@ use hyper_util::rt::TokioIo;
 use streamcast_shards::{ActiveConnection, CountedHttpSocket};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, watch};
-use tokio_rustls::TlsAcceptor;
 
 use self::activity::ConnectionTimeoutTracker;
 use self::admission::{ConnectionAdmission, PendingHandshake};
 use self::chunked_body::limit_chunk_size;
 use self::drain::track_body;
 use self::escape::UrlQueryEscapingSocket;
+use self::handshake::HandshakeSource;
 use self::socket::SocketWithPrereadBytes;
 use super::auth::caller::PeerAddress;
 use super::auth::operator::LocalPeer;
@@ -105,6 +106,7 @@ pub(crate) async fn serve(
     };
     let mut admission = ConnectionAdmission {
         is_control_listener: adopted.is_control_listener,
+        source: None,
         lacks_certificate: false,
         handshake: adopted.handshake,
         control_reserve: adopted.control_reserve,
@@ -113,12 +115,8 @@ pub(crate) async fn serve(
         return serve_requests(app, socket, admission, activity, local_peer, stopping).await;
     };
     // The timeout for receiving HTTP request headers also limits the duration of the TLS handshake.
-    let handshake = async {
-        // Wait until the socket is writable before starting the TLS handshake. Bytes already received can trigger a TLS
-        // alert immediately, and the alert gets only one write attempt.
-        socket.writable().await?;
-        TlsAcceptor::from(certificates.current()).accept(socket.with_tls_records()).await
-    };
+    let source = HandshakeSource::new(peer, adopted.is_control_listener);
+    let handshake = app.admission.tls.accept(socket, source, certificates);
     activity.on_bytes_received(Instant::now());
     let handshake_result = tokio::select! {
         biased;
@@ -127,7 +125,8 @@ pub(crate) async fn serve(
         () = activity.idle.evicted() => return,
     };
     match handshake_result {
-        Ok(tls_stream) => {
+        Ok((tls_stream, source)) => {
+            admission.source = Some(source);
             activity.on_handshake_done(Instant::now());
             admission.lacks_certificate =
                 certificates.requires_client_certificate() && tls_stream.get_ref().1.peer_certificates().is_none();

@@ -2,6 +2,7 @@
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::UnixListener;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -273,12 +274,18 @@ async fn run(
             queue.evict_forever().await;
         });
     }
+    let (scheduled, vital) = (Arc::clone(&app), app.process.panic_monitor.guard("the TLS handshake scheduler"));
+    tokio::spawn(async move {
+        let _vital = vital;
+        scheduled.admission.tls.run().await;
+    });
     let (mut connections, mut adopted_total) = (tokio::task::JoinSet::new(), 0_u64);
     loop {
         tokio::select! {
             received = incoming.recv() => match received {
                 Some(adopted) => {
                     connections.spawn(serve(app.clone(), adopted, stop_signal.clone()));
+                    app.admission.tls.has_adoption_backlog.store(!incoming.is_empty(), Relaxed);
                     adopted_total += 1;
                     if adopted_total.is_multiple_of(ADOPTION_BATCH) {
                         tokio::task::yield_now().await;

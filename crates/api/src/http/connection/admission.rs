@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::http::header::{AUTHORIZATION, CONNECTION, RETRY_AFTER};
+use axum::http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, AUTHORIZATION, CONNECTION, ORIGIN, RETRY_AFTER};
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::{Body as _, Incoming};
 use prometheus::IntCounter;
@@ -14,8 +14,13 @@ use streamcast_proto::WebSocketCloseReason;
 use streamcast_shards::{ActiveConnection, ConnectionLimit};
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::handshake::{HandshakeScheduler, HandshakeSource};
 use super::idle::IdleConnections;
 use super::upgrade::{WebSocketUpgradeRejection, is_websocket_upgrade};
+use crate::http::batches::is_event_stream_request;
+use crate::http::cors::is_allowed_origin;
+use crate::http::event_stream_retry::retry_if_temporary;
+use crate::http::host::strip_path_prefix;
 use crate::http::response::{text, with_header};
 use crate::http::routes::HttpRequestDispatcher;
 use crate::http::settings::HttpSettings;
@@ -24,6 +29,7 @@ use crate::http::settings::HttpSettings;
 pub(crate) struct RequestAdmission {
     pub idle: Arc<IdleConnections>,
     pub blocked: Arc<IdleConnections>,
+    pub tls: HandshakeScheduler,
     limit: Arc<ConnectionLimit>,
     /// Each further reference is a [`PendingHandshake`].
     handshakes: Arc<()>,
@@ -43,6 +49,7 @@ impl RequestAdmission {
         Ok(Self {
             idle: IdleConnections::new(Arc::clone(&limit), settings.limits.max_idle_bytes),
             blocked: IdleConnections::for_blocked_writes(Arc::clone(&limit), settings.limits.max_blocked_bytes),
+            tls: HandshakeScheduler::default(),
             limit,
             handshakes: Arc::default(),
             refused_total: IntCounter::new("streamcast_http_refused_total", help)?,
@@ -71,6 +78,8 @@ impl RequestAdmission {
 /// Admission state of one connection.
 pub(crate) struct ConnectionAdmission {
     pub is_control_listener: bool,
+    /// Set if the connection uses TLS.
+    pub source: Option<HandshakeSource>,
     /// True if clients need a certificate and this one presented none.
     pub lacks_certificate: bool,
     pub handshake: Option<PendingHandshake>,
@@ -100,6 +109,9 @@ impl ConnectionAdmission {
             request.extensions_mut().insert(handshake);
         }
         if is_health_check {
+            if let Some(source) = self.source {
+                app.admission.tls.note_health_check(source);
+            }
             remove_credentials(request);
             return Ok(None);
         }
@@ -126,15 +138,25 @@ fn remove_credentials(request: &mut Request<Incoming>) {
     }
 }
 
-fn refuse_at_limit(app: &HttpRequestDispatcher, request: &Request<Incoming>) -> Box<Response<Body>> {
+fn refuse_at_limit(app: &HttpRequestDispatcher, request: &mut Request<Incoming>) -> Box<Response<Body>> {
     app.admission.refused_total.inc();
     app.count_response(app.route_label(request), StatusCode::SERVICE_UNAVAILABLE);
-    match WebSocketUpgradeRejection::of(request) {
-        Some(upgrade) => Box::new(upgrade.respond(WebSocketCloseReason::TryAgainLater)),
-        None => {
-            closing(with_header(text(StatusCode::SERVICE_UNAVAILABLE, ""), RETRY_AFTER, HeaderValue::from_static("1")))
-        }
+    if let Some(upgrade) = WebSocketUpgradeRejection::of(request) {
+        return Box::new(upgrade.respond(WebSocketCloseReason::TryAgainLater));
     }
+    let mut response =
+        with_header(text(StatusCode::SERVICE_UNAVAILABLE, ""), RETRY_AFTER, HeaderValue::from_static("1"));
+    // A browser gives up on a response that its page may not read.
+    if is_allowed_origin(request, &app.settings.authenticator) {
+        response
+            .headers_mut()
+            .extend(request.headers().get(ORIGIN).map(|it| (ACCESS_CONTROL_ALLOW_ORIGIN, it.clone())));
+    }
+    let prefix = app.settings.host.path_prefix.as_deref();
+    if prefix.is_none_or(|prefix| strip_path_prefix(request.uri_mut(), prefix)) && is_event_stream_request(request) {
+        response = retry_if_temporary(response);
+    }
+    closing(response)
 }
 
 fn closing(response: Response<Body>) -> Box<Response<Body>> {

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use streamcast_session::TlsRecordTracker;
 use streamcast_shards::CountedHttpSocket;
 use streamcast_sys::throttle;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
 
@@ -121,6 +122,11 @@ impl SocketWithPrereadBytes {
     /// Fails if the runtime is shutting down.
     pub(crate) async fn writable(&self) -> io::Result<()> {
         self.socket.writable().await
+    }
+
+    /// Returns whether the peer is known to have closed its side.
+    pub(crate) fn is_read_closed(&self) -> bool {
+        matches!(self.socket.ready(Interest::READABLE).now_or_never(), Some(Ok(ready)) if ready.is_read_closed())
     }
 
     /// Sets `SO_LINGER` to zero while a close-delimited response is being sent. A truncated response then ends in a
