@@ -49,6 +49,19 @@ pub(crate) async fn learn_issuer(secret: &GroupSecret, ticket: &str) {
     secret.learn_signer(bytes.get(..TAG_BYTES).unwrap_or_default()).await;
 }
 
+/// Returns the principal of a ticket, without grants, and without checking that it is unused and has not expired.
+pub(crate) fn principal_of(secret: &GroupSecret, ticket: &str) -> Option<Principal> {
+    verify(secret, ticket).map(|contents| contents.identity.into_principal())
+}
+
+fn verify(secret: &GroupSecret, ticket: &str) -> Option<TicketContents> {
+    let bytes = BASE64URL_NOPAD.decode(ticket.as_bytes()).ok()?;
+    let (tag, contents) = bytes.split_at_checked(TAG_BYTES)?;
+    secret
+        .verify(&[SIGNED_PREFIX, contents].concat(), tag)
+        .then(|| streamcast_proto::json::deserialize(contents).ok())?
+}
+
 /// The unexpired tickets that this node has redeemed, by issue time and nonce. The limit on issuing bounds their number.
 #[derive(Default)]
 pub(crate) struct RedeemedTickets(Mutex<BTreeSet<(SystemTime, u64)>>);
@@ -56,12 +69,7 @@ pub(crate) struct RedeemedTickets(Mutex<BTreeSet<(SystemTime, u64)>>);
 impl RedeemedTickets {
     /// Consumes a ticket and returns its principal, without grants; `None` if the ticket is forged, used or expired.
     pub(crate) fn redeem(&self, secret: &GroupSecret, ticket: &str, now: SystemTime) -> Option<Principal> {
-        let bytes = BASE64URL_NOPAD.decode(ticket.as_bytes()).ok()?;
-        let (tag, contents) = bytes.split_at_checked(TAG_BYTES)?;
-        if !secret.verify(&[SIGNED_PREFIX, contents].concat(), tag) {
-            return None;
-        }
-        let TicketContents { nonce, issued, identity } = streamcast_proto::json::deserialize(contents).ok()?;
+        let TicketContents { nonce, issued, identity } = verify(secret, ticket)?;
         let is_expired = |issued: SystemTime| issued + TICKET_LIFETIME <= now;
         let mut redeemed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         while redeemed.first().is_some_and(|(issued, _)| is_expired(*issued)) {
