@@ -417,7 +417,7 @@ impl Authenticator {
         self.0.event_stream_tickets.renew(ticket, principal, Instant::now());
     }
 
-    /// Encrypts the identity of a ticket's `principal` for the node to which its event stream is forwarded. Returns `None`
+    /// Signs the identity of a ticket's `principal` for the node to which its event stream is forwarded. Returns `None`
     /// without replication.
     #[must_use]
     pub fn seal_ticket_holder(&self, principal: &Principal) -> Option<String> {

@@ -213,7 +213,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             let loads = reader.loads(stream, i64::MIN)?;
             let collides = unique.map(|unique| unique.collides_with(reader, began_at)).transpose()?;
             Ok(loads.iter().any(|load| load.id == args.id)
-                || loaded_inputs(&args, &loads)? != skipped
+                || loaded_inputs(&args, &loads).ok().as_ref() != Some(&skipped)
                 || collides == Some(true))
         };
         Ok((&self.root.commit_load(staged, commit, is_outdated)?).into())
