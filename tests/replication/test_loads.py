@@ -32,6 +32,22 @@ class LoadTests(FollowerCase):
         follower.tool("flush", "r")
         self.assertEqual(await asyncio.to_thread(self.table_ids), expected)
 
+    async def test_a_checkpoint_has_the_unpublished_rows_loads_and_unique_keys(self):
+        node = await self.member("a", takeover_s=0.5, lake=NO_PUBLISHING)
+        node.tool("alter", "r", "--unique", "id")
+        file = node.home / "rows.ndjson"
+        file.write_text(row(2))
+        await node.publish("r", row(1))
+        node.tool("ingest", "r", file)
+        await node.publish("r", row(3))
+        await node.wait_for_trim()
+        node.lose_machine()
+        await node.start()
+        inserted = node.call("insert", "r", [json.loads(row(number)) for number in range(1, 5)]).json
+        self.assertEqual(inserted["droppedIndexes"], [0, 1, 2])
+        node.tool("flush", "r")
+        self.assertEqual(await asyncio.to_thread(self.table_ids), {number: number for number in range(1, 5)})
+
     async def test_unique_keys_and_amendments_reach_the_next_leader(self):
         leader = await self.member("a")
         leader.tool("alter", "r", "--unique", "id")

@@ -140,7 +140,7 @@ pub use read::row_reader::{JournalRowReader, end_offset_if_closed};
 pub use read::source::{PendingPage, ReplaySource};
 pub use replication::apply::{AppliedChanges, LogApplyStep, LogRecord};
 pub use replication::body::body_sequence;
-pub use replication::checkpoint::{CheckpointStream, CheckpointSummary, export_checkpoint};
+pub use replication::checkpoint::{CheckpointSummary, export_checkpoint};
 pub use replication::commit_log::{CommitLog, CommitLogError, JournalHalt, ReplicationMonitor};
 pub use replication::state::{LogPosition, MetadataNotice, PublishedEnd, ReplicationState};
 pub use settings::JournalSettings;

@@ -21,6 +21,9 @@ const DIRECTORY: &str = "checkpoints";
 /// Bytes of the file per object. This bounds memory, and the time for which compression occupies the thread.
 const PART_BYTES: u64 = 4 << 20;
 
+/// Maximum number of slots that one request of a trim deletes. etcd decides no append while it deletes a range.
+const TRIM_STEP_SLOTS: u64 = 2048;
+
 /// A checkpoint whose marker is in the log, from [`Leader::begin_checkpoint`](crate::Leader::begin_checkpoint).
 #[derive(Debug, Clone, Copy)]
 pub struct CheckpointTicket {
@@ -60,6 +63,12 @@ impl CheckpointTicket {
     #[must_use]
     pub fn position(&self) -> LogPosition {
         self.tail.position
+    }
+
+    /// Id of the key that the checkpoint after this one starts.
+    #[must_use]
+    pub fn next_key_id(&self) -> u64 {
+        self.tail.key_id.saturating_add(1)
     }
 
     fn part_name(&self, upload_id: u64, index: u64) -> String {
@@ -125,6 +134,24 @@ impl Group {
     /// If the request fails or the floor is corrupt.
     pub async fn checkpoint(&self) -> Result<Option<Checkpoint>> {
         Ok(self.read_floor().await?.map(|(checkpoint, _)| checkpoint))
+    }
+
+    /// Reads the floor and its key, so that this node can append without the bucket if it becomes the leader.
+    ///
+    /// # Errors
+    /// If a request fails, or the floor or its key is corrupt or was just replaced.
+    pub async fn prefetch_floor(&self) -> Result<()> {
+        let Some(floor) = self.checkpoint().await? else { return Ok(()) };
+        self.key(floor.ticket.tail.key_id).await.map(drop)
+    }
+
+    /// Stores the key that the next checkpoint starts, so that
+    /// [`Leader::begin_checkpoint`](crate::Leader::begin_checkpoint) does not hold up appends for a request to the bucket.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn prepare_checkpoint(&self, next_key_id: u64) -> Result<()> {
+        self.key_or_create(next_key_id).await.map(drop)
     }
 
     /// Compresses, seals and uploads the file of a checkpoint. After a failure it can be called again.
@@ -224,10 +251,51 @@ impl Group {
     /// # Errors
     /// If a request fails.
     pub async fn trim(&self, checkpoint: &Checkpoint) -> Result<()> {
+        self.trim_slots(checkpoint).await?;
+        self.trim_objects(checkpoint).await
+    }
+
+    /// The first part of [`Self::trim`]: deletes the slots, in steps between which appends go on.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn trim_slots(&self, checkpoint: &Checkpoint) -> Result<()> {
         let floor = checkpoint.position().slot;
-        self.inner.slots.trim(floor, &checkpoint.claims).await?;
+        let slots = &self.inner.slots;
+        // A bucket deletes each slot on its own anyway, and every step would list them all.
+        let mut below = if slots.forgets_trimmed_slots() { floor } else { self.first_trim_step(checkpoint).await? };
+        while below < floor {
+            let claims = checkpoint.claims.partition_point(|claim| *claim <= below);
+            slots.trim(below, &checkpoint.claims[..claims]).await?;
+            self.pause().await;
+            below += TRIM_STEP_SLOTS;
+        }
+        slots.trim(floor, &checkpoint.claims).await
+    }
+
+    /// The second part of [`Self::trim`]: deletes the earlier checkpoints and keys.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn trim_objects(&self, checkpoint: &Checkpoint) -> Result<()> {
+        let floor = checkpoint.position().slot;
         delete_numbered(&*self.inner.objects, DIRECTORY, |slot| slot < floor).await?;
         self.delete_keys_below(checkpoint.ticket.tail.key_id).await
+    }
+
+    /// Finds a slot below which at most one step of slots is left. It takes a search, because the last trim may have
+    /// been another leader's, or incomplete.
+    async fn first_trim_step(&self, checkpoint: &Checkpoint) -> Result<u64> {
+        let mut trimmed = 0;
+        let mut stored = checkpoint.position().slot;
+        while stored - trimmed > TRIM_STEP_SLOTS {
+            let middle = trimmed.midpoint(stored);
+            match self.read_slot(middle).await? {
+                Some(_) => stored = middle,
+                None => trimmed = middle,
+            }
+        }
+        Ok(stored)
     }
 
     /// Fails with [`ReplicationError::Outrun`] if the floor is now above `slot`.

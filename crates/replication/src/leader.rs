@@ -95,14 +95,20 @@ impl Leader {
         Ok(self.last_change)
     }
 
+    /// Id of the key that the next checkpoint starts, for [`Group::prepare_checkpoint`].
+    #[must_use]
+    pub fn next_key_id(&self) -> u64 {
+        self.tail.key_id.saturating_add(1)
+    }
+
     /// Starts a new key and appends a checkpoint marker. The file uploaded with the ticket must hold the effects of
     /// exactly the transactions before the marker.
     ///
     /// # Errors
     /// [`ReplicationError::Fenced`]; or a failure to store the key, after which the leader remains usable.
     pub async fn begin_checkpoint(&mut self) -> Result<CheckpointTicket> {
-        let key_id = self.tail.key_id.saturating_add(1);
-        // Appends wait meanwhile, although with etcd they do not need the bucket.
+        let key_id = self.next_key_id();
+        // Appends wait meanwhile, unless the checkpoint was prepared.
         timeout(self.group.environment(), self.group.settings().append_timeout, self.group.key_or_create(key_id))
             .await?;
         let header = Header { key_id, ..self.group.header_after(&self.tail, EnvelopeKind::Checkpoint) };

@@ -4,12 +4,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use streamcast_config::ReplicationMode;
 use streamcast_journal::body_sequence;
 use streamcast_replication::{CheckpointTicket, Group, Leader, LogPosition, ReplicationError};
 use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::sync::oneshot;
 
+use super::checkpointer::CheckpointNeed;
 use super::state::{POLL_INTERVAL, ReplicationState};
 
 /// Interval at which queued transactions are sent in async mode.
@@ -80,9 +80,9 @@ impl LeaderTask {
                 *pending = None;
             }
             state.process.metrics.replication.position.store(self.leader.position().slot, Relaxed);
-            let is_checkpoint_due = self.is_checkpoint_due();
-            let was_checkpoint_due = std::mem::replace(&mut state.lock().is_checkpoint_due, is_checkpoint_due);
-            if is_checkpoint_due && !was_checkpoint_due {
+            let need = self.checkpoint_need();
+            let previous_need = std::mem::replace(&mut state.lock().checkpoint_need, need);
+            if need > previous_need {
                 state.news.notify();
             }
             let due_in =
@@ -112,12 +112,11 @@ impl LeaderTask {
 
     /// Whether transactions must wait for a checkpoint, because a full etcd needs an operator.
     fn is_log_full(&self) -> bool {
-        let config = &self.state.config;
-        matches!(config.mode, ReplicationMode::Etcd(_)) && self.leader.log_bytes() > config.max_log_bytes
+        self.checkpoint_need() == CheckpointNeed::Blocking
     }
 
-    fn is_checkpoint_due(&self) -> bool {
-        self.leader.is_checkpoint_due() || self.is_log_full()
+    fn checkpoint_need(&self) -> CheckpointNeed {
+        CheckpointNeed::of(&self.leader, &self.state.config)
     }
 
     async fn append(&mut self, bodies: &[Vec<u8>], since: Instant) -> Result<LogPosition, ReplicationError> {
@@ -152,7 +151,7 @@ impl LeaderTask {
     }
 
     async fn begin_checkpoint(&mut self) -> Result<Option<BegunCheckpoint>, ReplicationError> {
-        if !self.is_checkpoint_due() && !self.state.lock().has_gap() {
+        if self.checkpoint_need() == CheckpointNeed::None && !self.state.lock().has_gap() {
             return Ok(None);
         }
         self.send_queue().await?;

@@ -116,6 +116,7 @@ impl ReplicationNode {
         drop(progress);
         let (requests, receiver) = tokio::sync::mpsc::channel(MAX_REQUESTS);
         self.requests = Some(requests.clone());
+        let next_key_id = leader.next_key_id();
         let task = LeaderTask { leader, state: Arc::clone(&state) };
         let panic_guard = state.process.panic_monitor.guard("the replication leader");
         self.runtime.spawn(async move {
@@ -129,6 +130,7 @@ impl ReplicationNode {
             requests: requests.clone(),
             runtime: self.runtime.handle().clone(),
             streams: Arc::clone(&self.streams),
+            next_key_id,
         };
         let plan = self.plan.clone();
         self.spawn("log-checkpoint", "the log checkpointer", move || {
@@ -211,7 +213,7 @@ impl ReplicationNode {
     }
 
     /// Connects the node to the running broker. A follower starts applying the log; a leader takes requests and makes
-    /// regular checkpoints, which wait for the streams' tables.
+    /// regular checkpoints.
     ///
     /// # Errors
     /// Fails if a thread cannot be started.

@@ -18,7 +18,7 @@ use streamcast_streams::{open_data_root, store_config};
 use streamcast_sys::{ProcessState, ThreadCpuAssignment, failpoint, try_pin_current_thread};
 use tokio::runtime::Runtime;
 
-use super::checkpointer::CHECKPOINT_FILE;
+use super::checkpointer::{CHECKPOINT_FILE, track_floor};
 use super::error::NodeError;
 use super::follower::UnappliedRecords;
 use super::identity::{self, AdvertisedUrls};
@@ -110,7 +110,11 @@ pub(crate) fn open_replicated_journal(
         membership.write(&root)?;
         journal.join_group(&membership.group)?;
     }
-    let mut node = ReplicationNode::new((runtime, group), membership, Arc::new(state), &journal, plan);
+    let state = Arc::new(state);
+    if matches!((&role, &replication.mode), (StartupRole::Follower(_), ReplicationMode::Etcd(_))) {
+        runtime.spawn(track_floor(group.clone(), Arc::clone(&state)));
+    }
+    let mut node = ReplicationNode::new((runtime, group), membership, state, &journal, plan);
     match role {
         StartupRole::Leader { leader, .. } => {
             let log = node.lead(leader, &journal)?;

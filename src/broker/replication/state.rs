@@ -18,6 +18,7 @@ use streamcast_sys::{ChangeSignal, NodeRole, NodeStatus, ProcessState, Watched};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 
+use super::checkpointer::CheckpointNeed;
 use super::error::NodeError;
 use super::identity::{self, AdvertisedUrls};
 use super::node::NodeEvent;
@@ -68,14 +69,12 @@ pub(super) struct Progress {
     pub logged_sequence: u64,
     /// Sequence number of the transaction that is being appended before its local commit.
     pub uncommitted_sequence: Option<u64>,
-    /// Number of times that rows were published.
-    pub table_commits: u64,
     pub gaps: GapCounts,
     /// Commit times of the oldest transaction in the queue, in the append under way, and in an unrepaired gap.
     pub queued_since: Option<Instant>,
     pub sending_since: Option<Instant>,
     pub gap_since: Option<Instant>,
-    pub is_checkpoint_due: bool,
+    pub checkpoint_need: CheckpointNeed,
     pub trimmed: TrimmedRows,
     /// Error of the last attempt to repair a gap.
     pub repair_error: Option<String>,
@@ -338,11 +337,6 @@ impl ReplicationBarrier for ReplicationState {
             }
         }
         .boxed()
-    }
-
-    fn on_rows_published(&self) {
-        self.lock().table_commits += 1;
-        self.news.notify();
     }
 
     fn on_rows_expired(&self, stream: u32) {

@@ -2,6 +2,7 @@
 //!
 //! A checkpoint is an SQLite file in the journal's format. It is built row by row, so it contains no deleted bytes.
 
+use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::path::Path;
 
@@ -13,7 +14,6 @@ use crate::admin::purge;
 use crate::admin::transaction::{TransactionFailure, in_transaction};
 use crate::admin::view::JournalView;
 use crate::error::JournalError;
-use crate::storage::holes::TrailingOffsetHoleCache;
 use crate::storage::stream_records::StreamRecordWithLastTimestamp;
 use crate::storage::{database, stream_records};
 
@@ -31,28 +31,23 @@ const BATCH_TABLES_SQL: &str = "SELECT name FROM sqlite_schema WHERE type = 'tab
 pub struct CheckpointSummary {
     /// The last body and log position that the checkpoint includes.
     pub state: ReplicationState,
-    /// The streams, in id order.
-    pub streams: Vec<CheckpointStream>,
-}
-
-/// A stream in a checkpoint.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CheckpointStream {
-    /// The stream's record, with its end offset at the checkpoint.
-    pub record: JournalStreamMetadata,
-    /// Offset after the stream's last row, ignoring trailing holes. A checkpoint without rows can replace the log only
-    /// once the rows below this offset are published.
-    pub rows_end: i64,
+    /// The streams in id order, with their end offsets at the checkpoint.
+    pub streams: Vec<JournalStreamMetadata>,
 }
 
 /// Writes a checkpoint of the journal database at `journal` to `file`, which is replaced and not synced. It reads one
 /// snapshot through its own connection, so commits continue meanwhile.
 ///
-/// With `with_rows`, the checkpoint also has the rows that are still in the journal, except erased ones.
+/// The checkpoint has each stream's rows from its published end on, except erased ones. That end is the journal's own
+/// record of it or the result of `published_end`, whichever is higher.
 ///
 /// # Errors
 /// Fails if the journal is not in a replication group, or if SQLite or the file system fails.
-pub fn export_checkpoint(journal: &Path, file: &Path, with_rows: bool) -> Result<CheckpointSummary, JournalError> {
+pub fn export_checkpoint(
+    journal: &Path,
+    file: &Path,
+    published_end: impl Fn(&JournalStreamMetadata) -> i64,
+) -> Result<CheckpointSummary, JournalError> {
     let read_failed = |source| JournalError::sql("read a checkpoint's contents", journal, source);
     let write_failed = |source| JournalError::sql("write a checkpoint", file, source);
     let mut reader = database::open_reader(journal).map_err(read_failed)?;
@@ -65,29 +60,28 @@ pub fn export_checkpoint(journal: &Path, file: &Path, with_rows: bool) -> Result
                    PRAGMA temp_store = MEMORY; PRAGMA foreign_keys = OFF";
     target.execute_batch(pragmas).map_err(write_failed)?;
     database::upgrade(&target, file)?;
-    write_contents(&snapshot, &mut target, &records, with_rows).map_err(write_failed)?;
-    let summarize = |(record, _): StreamRecordWithLastTimestamp| {
-        let rows_end = TrailingOffsetHoleCache::default().rows_end(&target, record.id, record.end_offset)?;
-        Ok(CheckpointStream { record, rows_end })
-    };
-    let streams = records.into_iter().map(summarize).collect::<Result<_, _>>().map_err(write_failed)?;
-    Ok(CheckpointSummary { state, streams })
+    write_contents(&snapshot, &mut target, &records, &published_end).map_err(write_failed)?;
+    Ok(CheckpointSummary { state, streams: records.into_iter().map(|(record, _)| record).collect() })
 }
 
 fn write_contents(
     snapshot: &Connection,
     target: &mut Connection,
     records: &[StreamRecordWithLastTimestamp],
-    with_rows: bool,
+    published_end: &dyn Fn(&JournalStreamMetadata) -> i64,
 ) -> rusqlite::Result<()> {
+    let logged: HashMap<_, _> =
+        state::published_ends(snapshot)?.into_iter().map(|end| (end.stream, end.end_offset)).collect();
     let transaction = target.transaction()?;
     copy_replicated_tables(snapshot, &transaction, &table_names(&transaction, REPLICATED_TABLES_SQL)?)?;
     for (record, last_ts_us) in records {
         let sql = "UPDATE streams SET end_offset = ?2, last_ts_us = ?3 WHERE id = ?1";
         transaction.execute(sql, params![record.id, record.end_offset, last_ts_us])?;
         transaction.execute_batch(&database::create_batches(record.id))?;
-        if with_rows {
-            copy_rows(snapshot, &transaction, &format!("batches_{}", record.id), "")?;
+        let from = published_end(record).max(logged.get(&record.id).copied().unwrap_or(0));
+        if from < record.end_offset {
+            let filter = format!("WHERE first_offset + count > {from}");
+            copy_rows(snapshot, &transaction, &format!("batches_{}", record.id), &filter)?;
             purge::blank_all_erased_rows(&transaction, record.id)?;
         }
     }

@@ -87,7 +87,7 @@ fn mutated_bodies_never_panic() {
     let (records, file) = (sample_log(&directory.path().join("leader")), directory.path().join("checkpoint"));
     let mut journal = open_member(&directory.path().join("follower"));
     for record in &records {
-        export_checkpoint(journal.path(), &file, true).unwrap();
+        export_checkpoint(journal.path(), &file, |_| 0).unwrap();
         let intact = &record.bodies[0];
         for (at, byte) in intact.iter().enumerate() {
             let replaced = |byte: u8| [&intact[..at], &[byte], &intact[at + 1..]].concat();
@@ -110,9 +110,9 @@ fn erased_rows_are_in_no_checkpoint_and_are_purged_by_followers() {
     leader.append(1, 200);
     leader.handle.apply(erase(1, vec![2, 199, 200], None)).unwrap();
     for with_rows in [false, true] {
-        let summary = export_checkpoint(leader.handle.path(), &path("checkpoint"), with_rows).unwrap();
-        let stream = &summary.streams[0];
-        assert_eq!((summary.state.sequence, stream.record.end_offset, stream.rows_end), (3, 202, 199));
+        let published_end = if with_rows { 2 } else { 201 };
+        let summary = export_checkpoint(leader.handle.path(), &path("checkpoint"), |_| published_end).unwrap();
+        assert_eq!((summary.state.sequence, summary.streams[0].end_offset), (3, 202));
         assert_eq!(["row-1.", "row-2."].map(|text| contains_text(&path("checkpoint"), text)), [with_rows, false]);
         let file = rusqlite::Connection::open(path("checkpoint")).unwrap();
         assert_eq!(file.pragma_query_value(None, "freelist_count", |row| row.get::<_, i64>(0)).unwrap(), 0);
@@ -144,9 +144,12 @@ fn existing_journal_joins_a_group_through_a_checkpoint() {
     standalone.append(1, 4);
     standalone.stop();
     let mut journal = open(&path("leader"));
-    assert!(matches!(export_checkpoint(journal.path(), &path("checkpoint"), false), Err(JournalError::NotInGroup)));
+    assert!(matches!(
+        export_checkpoint(journal.path(), &path("checkpoint"), |it| it.end_offset),
+        Err(JournalError::NotInGroup)
+    ));
     journal.join_group("group").unwrap();
-    let summary = export_checkpoint(journal.path(), &path("checkpoint"), false).unwrap();
+    let summary = export_checkpoint(journal.path(), &path("checkpoint"), |it| it.end_offset).unwrap();
     journal.set_commit_log(Box::new(log.clone()));
     let mut leader = Node::start(journal);
     assert_eq!(leader.append(1, 1), stored(5, 1));

@@ -148,9 +148,16 @@ impl Workload {
             Operation::DeleteAndRestore => self.restore(record),
             Operation::Checkpoint { with_rows } => {
                 let file = self.directory.join(format!("checkpoint-{now_us}"));
-                let summary = export_checkpoint(self.leader.handle.path(), &file, with_rows).unwrap();
-                let ends = summary.streams.iter().map(|it| (it.record.id, it.record.end_offset)).collect();
-                self.checkpoints.push((file, if with_rows { self.evicted.clone() } else { ends }));
+                let published_end = |it: &JournalStreamMetadata| if with_rows { 0 } else { it.end_offset };
+                let summary = export_checkpoint(self.leader.handle.path(), &file, published_end).unwrap();
+                let mut omitted = self.evicted.clone();
+                let logged = self.leader.handle.published_ends().unwrap();
+                let ends = summary.streams.iter().map(|it| (it.id, published_end(it)));
+                for (stream, end) in ends.chain(logged.iter().map(|it| (it.stream, it.end_offset))) {
+                    let below = omitted.entry(stream).or_default();
+                    *below = end.max(*below);
+                }
+                self.checkpoints.push((file, omitted));
             }
         }
     }

@@ -2,14 +2,19 @@
 //! the replication log.
 
 use std::fmt::Debug;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt as _, join_all};
 use streamcast_proto::JournalStreamMetadata;
 
 use super::TableMaintenanceService;
 use super::context::SharedMaintenanceResources;
 use super::error::MaintenanceError;
+use super::pipeline::{publish_wait, sealing};
+use super::stream_state::StreamMaintenanceState;
+use crate::boxed::boxed;
 use crate::catalog::LogFileListView;
 
 /// Maximum wait for the replication log before a maintenance step fails.
@@ -20,9 +25,6 @@ pub trait ReplicationBarrier: Debug + Send + Sync {
     /// Resolves to `true` once another machine could recover every transaction committed before the call, or to `false`
     /// if replication has ended.
     fn wait(&self) -> BoxFuture<'_, bool>;
-
-    /// Reports that a table has more rows. Must not block.
-    fn on_rows_published(&self);
 
     /// Reports that the retention floor of the stream with this journal id has moved. Must not block.
     fn on_rows_expired(&self, stream: u32);
@@ -70,22 +72,51 @@ impl TableMaintenanceService {
         if context.replication.is_some() { self.block_on(context.wait_until_replicated()) } else { Ok(()) }
     }
 
-    /// Whether all rows of the stream `record` below its end offset are published. The stream need not be registered.
-    ///
-    /// # Errors
-    /// Fails if the journal cannot be read, as after the stream was deleted.
-    pub fn is_published(&self, record: &JournalStreamMetadata) -> Result<bool, MaintenanceError> {
+    /// The offset below which the catalog shows all rows of the stream `record` as published. The stream need not be
+    /// registered.
+    #[must_use]
+    pub fn published_end(&self, record: &JournalStreamMetadata) -> i64 {
         let view = self.catalog().find(&record.name, &record.log).ok().filter(|it| it.belongs_to(&record.stream_id));
-        let from = view.map_or(record.first_offset, |view| view.unpublished_start());
-        let mut is_published = true;
-        if from < record.end_offset {
-            self.context().read_journal(|reader| {
-                Ok(reader.rows(record.id, from, record.end_offset, |_, _, _| {
-                    is_published = false;
-                    false
-                })?)
-            })?;
+        view.map_or(record.first_offset, |view| view.unpublished_start())
+    }
+
+    /// Starts to flush the streams with the most unpublished rows, so that the others have about `max_left_bytes`.
+    ///
+    /// The returned future resolves when these flushes have ended, with or without success; dropping it cancels none. It
+    /// does not wait for a stream whose flush from the previous call has failed or is still running.
+    pub fn flush_largest(&self, max_left_bytes: u64) -> impl Future<Output = ()> + use<> {
+        let context = self.context();
+        let mut streams = Vec::new();
+        for stream in context.all_streams().into_iter().filter(|stream| stream.settings.maintain) {
+            let Ok(view) = stream.view(&context.catalog) else { continue };
+            let in_files: u64 = view.files.iter().filter(|file| !file.published).map(|file| file.size_bytes).sum();
+            streams.push((in_files + sealing::unsealed_bytes(&stream).max(0).unsigned_abs(), stream));
         }
-        Ok(is_published)
+        streams.sort_unstable_by_key(|(bytes, _)| *bytes);
+        let mut total_bytes = 0;
+        let mut awaited = Vec::new();
+        for (bytes, stream) in streams {
+            total_bytes += bytes;
+            if total_bytes <= max_left_bytes {
+                continue;
+            }
+            let was_lagging = stream.is_flush_lagging.swap(true, Relaxed);
+            if was_lagging && stream.awaited_flush_lock.try_lock().is_err() {
+                continue;
+            }
+            let flush = self.runtime().spawn(boxed(flush_once(Arc::clone(&context), stream)));
+            if !was_lagging {
+                awaited.push(flush);
+            }
+        }
+        join_all(awaited).map(drop)
+    }
+}
+
+async fn flush_once(context: Arc<SharedMaintenanceResources>, stream: Arc<StreamMaintenanceState>) {
+    let guard = Arc::clone(&stream.awaited_flush_lock).lock_owned().await;
+    // The stream's periodic tasks meet the same error, and report it.
+    if let Ok(Ok(())) = publish_wait::spawn_flush(&context, &stream, 0, guard).await {
+        stream.is_flush_lagging.store(false, Relaxed);
     }
 }

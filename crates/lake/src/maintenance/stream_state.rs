@@ -95,6 +95,8 @@ pub(crate) struct StreamMaintenanceState {
     pub awaited_flush_lock: Arc<tokio::sync::Mutex<()>>,
     /// Task of the current awaited flush, joined when the stream is unregistered.
     pub awaited_flush_task: Mutex<Option<JoinHandle<()>>>,
+    /// Whether the last flush that a replication checkpoint asked for has failed or is still running.
+    pub is_flush_lagging: AtomicBool,
     /// Lock that serializes compaction, purging, retention and eviction of the stream's Parquet files.
     pub rewrite_lock: tokio::sync::Mutex<()>,
     /// Lock held while the files of the stream's table in the REST catalog are written or removed.
@@ -228,6 +230,7 @@ impl StreamMaintenanceState {
             seal_lock: context.seal_lock(view.id),
             awaited_flush_lock: Arc::default(),
             awaited_flush_task: Mutex::default(),
+            is_flush_lagging: AtomicBool::new(false),
             rewrite_lock: tokio::sync::Mutex::new(()),
             stream_table_lock: tokio::sync::Mutex::new(()),
             conversion_due: AtomicBool::new(false),

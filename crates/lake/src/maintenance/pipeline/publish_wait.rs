@@ -55,7 +55,7 @@ pub(crate) async fn wait_until_published(
 }
 
 /// Spawns the flush as a task of the stream, so that it finishes even if the caller times out.
-fn spawn_flush(
+pub(crate) fn spawn_flush(
     context: &Arc<SharedMaintenanceResources>,
     stream: &Arc<StreamMaintenanceState>,
     end: i64,

@@ -132,9 +132,6 @@ async fn publish_next(
     if context.is_replicated() {
         context.evict_journal(stream, &view);
     }
-    if let Some(replication) = &context.replication {
-        replication.on_rows_published();
-    }
     if stream.exceeds_size_limit(&context.catalog) {
         stream.retention_due.store(true, Relaxed);
     }

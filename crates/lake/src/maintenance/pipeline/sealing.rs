@@ -43,7 +43,7 @@ pub(crate) struct SealedFileSummary {
 }
 
 /// Returns the approximate frame bytes of the stream's unsealed rows.
-fn unsealed_bytes(stream: &StreamMaintenanceState) -> i64 {
+pub(crate) fn unsealed_bytes(stream: &StreamMaintenanceState) -> i64 {
     stream.shared.frame_bytes_total.load(Relaxed) as i64 - stream.sealed_frame_bytes.load(Relaxed)
 }
 
