@@ -164,7 +164,8 @@ impl RunningBroker {
         };
         let streams = Arc::new(StreamManager::new(config.clone(), parts));
         let router = replication.as_ref().map(|node| {
-            let own = NodeRouter::new(node.state(), Arc::clone(&table), readers.handle(), writer.sender());
+            let takeovers = Arc::clone(&streams.takeovers);
+            let own = NodeRouter::new(node.state(), Arc::clone(&table), readers.handle(), writer.sender(), takeovers);
             placement::route_between_groups(config, Arc::new(own))
         });
         failures.report(&streams, &managed);

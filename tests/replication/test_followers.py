@@ -379,14 +379,17 @@ class TableTakeoverTests(FollowerCase):
         leader.tool("create", "side", "--published", f"{self.url}-side")
         leader.call("insert", "side", [{"id": 1}])
         await eventually(lambda: journal_value(follower, "SELECT max(end_offset) FROM published") == 2, "the row is not published")
+        await self.wait_for_replica(follower, 2, "side")
+        await eventually(lambda: journal_value(follower, "SELECT min(is_stable) FROM streams"), "the streams are not marked as stable")
         proxy.fail("deny", path="-side")
         self.assertEqual(await leader.stop(), 0)
         await self.wait_for_leadership(follower)
         self.assertEqual(await follower.publish("r", row(1)), [{"ok": [1]}])
-        self.assertEqual(follower.call("insert", "side", [{"id": 2}]).status, 503)
+        self.assertEqual(follower.call("insert", "side", [{"id": 2}]).status, 200)
+        self.assertEqual(follower.call("read", "side").status, 503)
         await follower.wait_for_trim()
         proxy.heal()
-        await eventually(lambda: follower.call("insert", "side", [{"id": 2}]).status == 200, "the stream did not return")
+        await eventually(lambda: follower.call("read", "side").status == 200, "the stream did not return")
         self.assertEqual(follower.ids("side"), {1: 1, 2: 2})
 
     async def test_a_new_leader_downloads_no_file_and_replays_from_the_bucket(self):
@@ -423,6 +426,7 @@ class TableTakeoverTests(FollowerCase):
         await self.wait_for_leadership(follower)
         for number in 1, 2:
             self.assertEqual(await follower.publish("r", row(number)), [{"ok": [number]}])
+            self.assertEqual(follower.call("read", "moved").status, 503)
             self.assertEqual(follower.call("insert", "moved", [{"id": 2}]).status, 503)
             await follower.restart()
         files = {key for key in self.keys("tables/moved") if key.endswith(".parquet")}

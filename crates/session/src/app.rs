@@ -256,6 +256,9 @@ impl PubSubSessionHandler {
         let target = parsed.map_err(|bad| WebSocketCloseReason::BadRequest { detail: bad.detail })?;
         let stream = self.route(id, &target)?;
         if target.publish {
+            if stream.is_read_only_replica() {
+                return Err(WebSocketCloseReason::LeaderUnavailable);
+            }
             if let Some((at_us, end_offset)) = stream.retired {
                 return Err(WebSocketCloseReason::StreamRetired { at_us, end_offset });
             }
@@ -333,6 +336,7 @@ impl App for PubSubSessionHandler {
     }
 
     fn admit(&mut self, engine: &mut PubSubShardEngine, id: ConnId, head: &mut UpgradeRequest) -> UpgradeDecision {
+        self.refresh_streams();
         let admission = self.authorize_upgrade(engine, id, head);
         if self.context.compression && matches!(admission, UpgradeDecision::Accept) && is_compressible(&head.target) {
             head.extension = negotiate_deflate(head.values("sec-websocket-extensions"));

@@ -183,6 +183,13 @@ impl PubSubSessionHandler {
                 return UpgradeDecision::HandOff;
             }
         }
+        if self.context.node.get().is_replicated() {
+            // The router lets the request wait if a new leader has yet to take over the stream.
+            let (stream, _) = target_access(&head.target);
+            if self.streams.find(&stream).map_or(self.streams.is_reserved(&stream), |stream| stream.is_replica) {
+                return UpgradeDecision::HandOff;
+            }
+        }
         if let Some(is_foreign) = &self.context.is_foreign_stream {
             let path = head.target.split(|byte| *byte == b'?').next().unwrap_or_default();
             if is_foreign(percent_decode(path, false).trim_start_matches('/')) {

@@ -47,7 +47,7 @@ impl PubSubSessionHandler {
         }
         let Some(stream) = self.streams.find(&target.name) else { return true };
         if target.publish {
-            return stream.retired.is_some() || stream.is_replica;
+            return stream.retired.is_some() || stream.is_read_only_replica();
         }
         let end = load_end_offset(&stream.shared.end_offset);
         matches!((&target.offset, end), (Some(OffsetQueryParam::At(offset)), Some(end)) if *offset > end)

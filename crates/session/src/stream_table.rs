@@ -97,7 +97,7 @@ pub struct ServedStream {
     /// The state that all threads share, and the metrics.
     pub shared: Arc<SharedStreamState>,
     /// Shards to notify when queue capacity becomes available.
-    pub waiting_shards: WriterQueueWaitList,
+    pub waiting_shards: Arc<WriterQueueWaitList>,
     /// Bytes that count towards pausing a live-only stream's publishers: rows in transit between shards, plus a fixed
     /// amount for each shard whose sends are behind.
     pub fanout_bytes: AtomicUsize,
@@ -109,7 +109,7 @@ pub struct ServedStream {
     /// Whether the stream has stopped, which wakes long polls. For a deleted stream it is set only after the deletion
     /// is recorded, so that woken requests see it.
     pub is_stopped: AtomicBool,
-    /// Whether this is a follower's copy of the stream, which serves only subscribers and only from the journal.
+    /// Whether this is a follower's copy of the stream, which serves subscribers only from the journal.
     pub is_replica: bool,
 }
 
@@ -118,6 +118,12 @@ impl ServedStream {
     #[must_use]
     pub fn durable(&self) -> bool {
         self.journal_id.is_some()
+    }
+
+    /// Whether this is a replica that accepts no rows.
+    #[must_use]
+    pub fn is_read_only_replica(&self) -> bool {
+        self.is_replica && !self.shared.is_replica_writable.load(Ordering::Acquire)
     }
 
     /// Compiles a filter, which may name any column that the stream's rows have.

@@ -139,6 +139,13 @@ pub enum ServiceError {
         /// Name of the stream that is not being served.
         name: String,
     },
+    /// A new leader has not taken over the tables that the request needs.
+    #[error("the new leader has not taken over the tables yet")]
+    #[diagnostic(
+        code(takeover_pending),
+        help("Retry. If this lasts, look for the bucket's error in the broker's log.")
+    )]
+    TakeoverPending,
     /// Another operation holds the lock on the stream's name.
     #[error("another operation on stream {name:?} is in progress")]
     #[diagnostic(code(stream_busy), help("Retry when it has finished."))]

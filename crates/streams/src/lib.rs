@@ -69,6 +69,7 @@ pub use manager::placement::check_not_replicated;
 pub use manager::probe::{OPEN_PROBE_TIMEOUT, check_responsive};
 pub use manager::startup::StartupFailures;
 pub use manager::stream_manager::{NewStreamValidator, ReplicationProgress, StreamManager, StreamManagerParts};
+pub use manager::takeover_queue::TakeoverQueue;
 pub use manager::throttle::AdminOperationPermit;
 pub use operations::admin_error::{AdminError, AdminErrorKind, InvalidAdminRequest};
 pub use operations::connections::{ConnectionList, ListedConnection};

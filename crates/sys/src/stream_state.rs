@@ -43,6 +43,8 @@ pub struct SharedStreamState {
     pub generation: u64,
     /// Whether the stream accepts rows.
     pub status: Watched<StreamStatus>,
+    /// Whether a new leader accepts rows through the stream's replica, until it has taken over the tables.
+    pub is_replica_writable: std::sync::atomic::AtomicBool,
     /// Time at which the stream started being served, on the wall clock and the monotonic clock.
     pub started: (SystemTime, Instant),
     /// Offset of the next row; -1 for a live-only stream.
@@ -94,6 +96,7 @@ impl SharedStreamState {
             started: (SystemTime::now(), Instant::now()),
             end_offset: AtomicI64::new(end_offset.unwrap_or(-1)),
             erased_tail: (AtomicI64::new(-1), AtomicI64::new(-1)),
+            is_replica_writable: false.into(),
             gap_end: AtomicI64::new(0),
             backfills: Default::default(),
             max_replay: AtomicU64::new(u64::MAX),

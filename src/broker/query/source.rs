@@ -35,6 +35,9 @@ impl StreamSource for DataRootSource {
         let (lake, manager, name) = (self.lake.clone(), self.manager.clone(), stream.to_owned());
         let max_copy_bytes = self.copy_budget_bytes.load(Relaxed);
         let snapshot = run_blocking(move || {
+            if let Some(manager) = manager.upgrade() {
+                manager.wait_for_takeover(Some(&name)).map_err(|error| QueryError::read(&name, error.coded()))?;
+            }
             check_queryable(&manager, &name)?;
             let snapshot = upgrade(&lake)?.read_snapshot(&name, max_copy_bytes);
             snapshot.map_err(|error| QueryError::read(&name, error.coded()))?.ok_or(QueryError::UnknownTable(name))

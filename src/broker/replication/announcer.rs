@@ -1,4 +1,5 @@
-//! The leader's thread that logs what happens to streams outside the journal: publication, expiry and retirement.
+//! The leader's thread that logs what happens to streams outside the journal: publication, expiry, retirement
+//! and stability.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -24,11 +25,13 @@ pub(super) struct TableAnnouncer {
     /// The last notice in the log, by journal id. It starts empty, so a new leader announces what the previous one
     /// may have stored but not logged.
     notices: HashMap<u32, MetadataNotice>,
+    /// See [`StreamManager::update_stable_marks`].
+    stable_marks: HashMap<u64, bool>,
 }
 
 impl TableAnnouncer {
     pub(super) fn new(state: Arc<ReplicationState>) -> Self {
-        Self { state, published_ends: HashMap::new(), notices: HashMap::new() }
+        Self { state, published_ends: HashMap::new(), notices: HashMap::new(), stable_marks: HashMap::new() }
     }
 
     /// Runs until the leadership ends.
@@ -40,7 +43,8 @@ impl TableAnnouncer {
             for stream in expired {
                 self.notices.remove(&stream);
             }
-            if let Err(error) = self.log_notices(&streams).and(self.log_published_ends(&streams)) {
+            let marked = streams.update_stable_marks(&mut self.stable_marks).map_err(BrokerError::from);
+            if let Err(error) = marked.and(self.log_notices(&streams)).and(self.log_published_ends(&streams)) {
                 // The writer reports its own failures.
                 tracing::debug!(error = %error.coded(), "cannot log the state of the tables; will retry");
             }
@@ -55,7 +59,8 @@ impl TableAnnouncer {
     /// Logs retention floors and retirements, which followers apply to their replicas.
     fn log_notices(&mut self, streams: &StreamManager) -> Result<(), BrokerError> {
         let mut notices = Vec::new();
-        for served in streams.table().served() {
+        // The metadata of a replica can be outdated.
+        for served in streams.table().served().filter(|served| !served.is_replica) {
             let Some(stream) = served.journal_id else { continue };
             let retired_us = served.retired.map(|(at_us, _)| at_us);
             let notice = MetadataNotice { stream, retention_floor: served.retention_floor.get(), retired_us };

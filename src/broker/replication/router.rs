@@ -11,6 +11,7 @@ use streamcast_proto::{
     OffsetQueryParam, ReplayDecision, ReplayStartPosition, ReplayStartRequest, RequestTarget, is_internal_stream,
 };
 use streamcast_session::{SharedServedStreams, load_end_offset};
+use streamcast_streams::TakeoverQueue;
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::timeout;
 
@@ -28,6 +29,7 @@ pub(crate) struct NodeRouter {
     table: Arc<SharedServedStreams>,
     readers: ReaderPoolHandle,
     jobs: JobSender,
+    takeovers: Arc<TakeoverQueue>,
     /// Start of the last successful leadership check. Locked during a check, so that waiting requests share the next.
     confirmed_at: Mutex<Option<Instant>>,
 }
@@ -57,8 +59,9 @@ impl NodeRouter {
         table: Arc<SharedServedStreams>,
         readers: ReaderPoolHandle,
         jobs: JobSender,
+        takeovers: Arc<TakeoverQueue>,
     ) -> Self {
-        Self { state, table, readers, jobs, confirmed_at: Mutex::default() }
+        Self { state, table, readers, jobs, takeovers, confirmed_at: Mutex::default() }
     }
 
     async fn check_leadership(&self) -> bool {
@@ -83,7 +86,23 @@ impl NodeRouter {
         }
         // A client that is refused backs off for longer than an election takes, so wait while one is likely.
         let decided = timeout(LEADER_WAIT, self.state.news.wait_for(|| self.current_route(false))).await;
-        decided.ok().or_else(|| self.current_route(true)).unwrap_or(Route::Unavailable)
+        match (decided.ok().or_else(|| self.current_route(true)), request) {
+            (Some(Route::Local), RoutedRequest::WebSocket(target)) => self.route_after_takeover(target).await,
+            (route, _) => route.unwrap_or(Route::Unavailable),
+        }
+    }
+
+    /// Lets a WebSocket wait until this leader has taken over its stream, unless the replica can serve it.
+    async fn route_after_takeover(&self, target: &RequestTarget) -> Route {
+        let is_writable = || self.table.current().find(&target.name).is_some_and(|it| !it.is_read_only_replica());
+        if !self.takeovers.contains(&target.name)
+            || (target.publish && is_writable())
+            || self.has_rows_for(target).await
+        {
+            return Route::Local;
+        }
+        self.takeovers.wait(Some(&target.name)).await;
+        if self.takeovers.contains(&target.name) { Route::Unavailable } else { Route::Local }
     }
 
     /// Returns `None` if no leader is known, or if its heartbeats are overdue and `accepts_silent` is false.

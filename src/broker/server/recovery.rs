@@ -12,7 +12,6 @@ use streamcast_streams::{
 };
 use streamcast_sys::{ProcessState, ThreadCpuAssignment};
 
-use super::promotion::TAKEOVER_TIMEOUT;
 use crate::broker::embed::HostSettings;
 use crate::broker::error::BrokerError;
 use crate::broker::host::sockets::BoundSockets;
@@ -84,7 +83,7 @@ impl RecoveredRoot {
                 let (failures, managed, recorded) = Default::default();
                 return Ok(Self { journal, replication, lake, storage_faults, failures, managed, recorded, streams });
             }
-            lake.take_over_group(&journal, TAKEOVER_TIMEOUT)?;
+            lake.take_over_group(&journal)?;
         }
         let mut failures = StartupFailures::recover(config, &mut journal, group_lake.as_deref())?;
         let managed = declared_names(config, &journal)?.unwrap_or_default();

@@ -43,6 +43,10 @@ impl RunningBroker {
         let panicked = self.process.panic_monitor.panicked_component();
         self.replication.iter().for_each(ReplicationNode::begin_shutdown);
         self.http.set_draining();
+        if !is_restart && !self.node.get().is_log_unavailable {
+            // Only a stream that is taken over can publish its last rows.
+            self.streams.takeovers.wait_within(None, self.stop_timeout / 4);
+        }
         self.registry.begin_close();
         // A socket that cannot be removed refuses connections, and the next start replaces it.
         let _ = self.admin_socket.as_ref().map(AdminSocketPath::remove);

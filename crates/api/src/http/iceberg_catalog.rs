@@ -112,6 +112,7 @@ impl CatalogRequest<'_> {
             _ => table,
         };
         authorize(self.caller, AuthAction::DataRead, name)?;
+        self.service.wait_for_takeover(name, false).await;
         let stream = match self.service.find(name) {
             // The lookup also accepts stream ids, to which grants do not apply.
             Ok(stream) if stream.served.name == name => stream,

@@ -1,5 +1,6 @@
 //! The blocking interface to a journal, whether or not its writer runs.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
@@ -83,6 +84,11 @@ pub trait JournalAccess: Send {
     /// Reads the ends stored by [`Command::RecordPublished`] in stream id order, without waiting for the writer.
     fn published_ends(&self) -> Result<Vec<PublishedEnd>, JournalError> {
         scan(self.path(), |view| state::published_ends(view.connection).map_err(view.sql_error("read published ends")))
+    }
+
+    /// Reads the journal ids of the streams that [`Command::SetStable`] has marked.
+    fn stable_streams(&self) -> Result<HashSet<u32>, JournalError> {
+        query(self, |view| state::stable_streams(view.connection).map_err(view.sql_error("read the stable streams")))
     }
 
     /// Reads the record of the stream `name`.

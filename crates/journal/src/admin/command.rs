@@ -232,6 +232,14 @@ pub enum Command {
     RecordPublished(Vec<PublishedEnd>),
     /// Passes changes of stream metadata to the other nodes of a replication group. The journal does not store them.
     AnnounceMetadata(Vec<MetadataNotice>),
+    /// Marks streams as stable, or removes the mark. The metadata of a stable stream agrees with its record, and no node
+    /// ends its log, so a new leader may append rows before it has fenced the tables. Unknown streams are ignored.
+    SetStable {
+        /// Journal ids of the streams.
+        streams: Vec<u32>,
+        /// The new value.
+        is_stable: bool,
+    },
     /// One step of [`JournalAccess::apply_log`](crate::JournalAccess::apply_log).
     #[serde(skip)]
     ApplyLog(LogApplyStep),
@@ -285,6 +293,7 @@ impl Command {
             | Self::AcceptOperation { .. }
             | Self::UpdateDeclaration { .. }
             | Self::AnnounceMetadata(_)
+            | Self::SetStable { .. }
             | Self::RemoveDeclaration { .. } => CommandReplication::Verbatim,
         }
     }
@@ -447,6 +456,9 @@ impl CommandContext<'_> {
             Command::AnnounceMetadata(_) => {
                 self.transact("announce stream metadata", |connection| state::touch(connection)).map(done)
             }
+            Command::SetStable { streams, is_stable } => self
+                .transact("mark streams as stable", |connection| state::set_stable(connection, &streams, is_stable))
+                .map(done),
             Command::ApplyLog(step) => self.apply_log_step(step).map(done),
         }
     }

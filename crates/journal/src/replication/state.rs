@@ -1,5 +1,7 @@
 //! The tables that record the journal's replication group, its position in the log, and the published table ends.
 
+use std::collections::HashSet;
+
 use rusqlite::{Connection, OptionalExtension as _, params};
 use serde::{Deserialize, Serialize};
 
@@ -109,4 +111,16 @@ pub(crate) fn published_ends(connection: &Connection) -> rusqlite::Result<Vec<Pu
     let ends = statement
         .query_map([], |row| Ok(PublishedEnd { stream: row.get(0)?, log: row.get(1)?, end_offset: row.get(2)? }))?;
     ends.collect()
+}
+
+/// Runs [`Command::SetStable`](crate::Command::SetStable) inside the caller's transaction.
+pub(crate) fn set_stable(connection: &Connection, streams: &[u32], is_stable: bool) -> rusqlite::Result<()> {
+    let mut statement =
+        connection.prepare_cached("UPDATE streams SET is_stable = ?2 WHERE id = ?1 AND is_stable <> ?2")?;
+    streams.iter().try_for_each(|stream| statement.execute(params![stream, is_stable]).map(drop))
+}
+
+/// Reads the journal ids of the stable streams.
+pub(crate) fn stable_streams(connection: &Connection) -> rusqlite::Result<HashSet<u32>> {
+    connection.prepare("SELECT id FROM streams WHERE is_stable")?.query_map([], |row| row.get(0))?.collect()
 }

@@ -78,6 +78,7 @@ const MIGRATIONS: [&str; 13] = [
     publisher_owners::MIGRATION,
     "
     ALTER TABLE streams ADD COLUMN unique_key TEXT;
+    ALTER TABLE streams ADD COLUMN is_stable INTEGER NOT NULL DEFAULT 0;
     CREATE TABLE unique_keys (
         stream INTEGER NOT NULL,
         end_offset INTEGER NOT NULL,

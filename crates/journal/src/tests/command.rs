@@ -76,6 +76,7 @@ fn every_command() -> Vec<Command> {
             floor: Some(200),
         },
         Command::RecordPublished(vec![crate::PublishedEnd { stream: 4, log: "c-v3".to_owned(), end_offset: 200 }]),
+        Command::SetStable { streams: vec![4], is_stable: true },
         Command::AnnounceMetadata(vec![crate::MetadataNotice { stream: 4, retention_floor: 150, retired_us: None }]),
         Command::CreateRegistry(RegistryContents::default()),
         Command::RestoreDeclarations(RegistryContents {

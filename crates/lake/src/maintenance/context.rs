@@ -10,7 +10,7 @@ use streamcast_store::ObjectStoreClient;
 use streamcast_sys::{ProcessState, spawn_blocking};
 use streamcast_table::OwnerFencingToken;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use super::error::MaintenanceError;
 use super::failure_domain::FailureDomains;
@@ -67,6 +67,7 @@ pub(crate) struct SharedMaintenanceResources {
     /// Identity, host and path of the data root, for ownership records.
     this_root: RwLock<OwnerFencingToken>,
     pending_takeovers: Mutex<HashMap<String, PendingTakeover>>,
+    pub takeovers_cancelled: watch::Sender<bool>,
     pub cursors: ReplayCursorCache,
     pub leases: ReadLeases,
     pub max_row_group_bytes: u64,
@@ -99,6 +100,7 @@ impl SharedMaintenanceResources {
             throttle_guards: Mutex::default(),
             this_root: RwLock::new(this_root(root).map_err(MaintenanceError::metadata)?),
             pending_takeovers: Mutex::default(),
+            takeovers_cancelled: watch::Sender::new(false),
             cursors: ReplayCursorCache::new(settings.max_replay_file_bytes),
             leases: ReadLeases::default(),
             max_row_group_bytes: settings.max_row_group_bytes.unwrap_or(u64::MAX),

@@ -302,6 +302,36 @@ impl StreamService {
     /// `NotFound` if it does not exist, `Conflict` if it is not durable, `Gone` for the id of a deleted stream,
     /// `Unavailable` if it is not being served.
     pub fn find(&self, name: &str) -> Result<Arc<DurableStream>, RequestError> {
+        let stream = self.find_for_insert(name)?;
+        if stream.served.is_replica { Err(self.takeover_pending(&stream.served)) } else { Ok(stream) }
+    }
+
+    /// Like [`Self::find`], but also returns a stream that accepts rows while a new leader takes over its tables.
+    ///
+    /// # Errors
+    /// As [`Self::find`].
+    pub fn find_for_insert(&self, name: &str) -> Result<Arc<DurableStream>, RequestError> {
+        let stream = self.lookup(name)?;
+        if stream.served.is_read_only_replica() { Err(self.takeover_pending(&stream.served)) } else { Ok(stream) }
+    }
+
+    fn takeover_pending(&self, replica: &ServedStream) -> RequestError {
+        self.manager.takeovers.request(Some(&replica.name));
+        RequestError::unavailable(crate::ServiceError::TakeoverPending.to_string())
+    }
+
+    /// Waits a few seconds at most until a new leader can serve a request for the stream with this name or id.
+    pub async fn wait_for_takeover(&self, name: &str, is_insert: bool) {
+        if !self.manager.takeovers.is_active() {
+            return;
+        }
+        let name = self.name_for_id(name).unwrap_or_else(|| name.to_owned());
+        if !is_insert || self.manager.table().find(&name).is_none_or(|stream| stream.is_read_only_replica()) {
+            self.manager.takeovers.wait(Some(&name)).await;
+        }
+    }
+
+    fn lookup(&self, name: &str) -> Result<Arc<DurableStream>, RequestError> {
         let catalog = self.manager.table();
         if let Some(uuid) = name::uuid_from_id(name) {
             let has_id = |stream: &&Arc<ServedStream>| stream.stream_id.as_ref() == Some(&uuid);
@@ -354,7 +384,8 @@ impl StreamService {
     /// `Gone` if it was deleted, `Unavailable` if it was stopped.
     pub fn check_served(&self, stream: &DurableStream) -> Result<(), RequestError> {
         let catalog = self.manager.table();
-        if catalog.find(&stream.served.name).is_some_and(|served| Arc::ptr_eq(served, &stream.served)) {
+        // A stream continues the shared state of its replica.
+        if catalog.find(&stream.served.name).is_some_and(|served| Arc::ptr_eq(&served.shared, &stream.served.shared)) {
             return Ok(());
         }
         Err(self.deleted_error(&stream.id).unwrap_or_else(RequestError::not_served))

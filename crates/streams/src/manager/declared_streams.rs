@@ -27,7 +27,8 @@ use crate::registry::runtime::{
 };
 use crate::{
     ControlApiError, FullHistoryRequirement, RejectedOperation, StorageProfile, StreamDefinition, StreamRegistry,
-    StreamRegistryError, StreamRegistrySettings, check_registry, read_declarations, sync_declaration,
+    StreamRegistryError, StreamRegistryRecord, StreamRegistrySettings, check_registry, read_declarations,
+    sync_declaration,
 };
 
 /// Time that clients get to disconnect from a stream that is being stopped.
@@ -75,16 +76,21 @@ pub fn reconcile_declarations(
              stopped ones, accept rows with default limits"
         );
     }
-    for declared in declarations.into_iter().filter(|it| it.pending.is_none() && !failures.contains(&it.name)) {
-        // Unreadable metadata is reported when the stream is started.
-        let Ok(Some(current)) = MetadataStore::read_local(journal.root(), &declared.name) else { continue };
-        if declared.stream_id == Some(current.metadata.stream_id)
-            && let Err(error) = sync_declaration(journal, &declared.name, current.metadata.retirement.is_some())
-        {
-            tracing::warn!(stream = declared.name, error = %error.coded(), "cannot update the stream's declaration");
-        }
+    for declared in declarations.into_iter().filter(|it| !failures.contains(&it.name)) {
+        reconcile_declaration(journal, declared);
     }
     Ok(())
+}
+
+pub(super) fn reconcile_declaration(journal: &mut dyn JournalAccess, declared: StreamRegistryRecord) {
+    // Unreadable metadata is reported when the stream is started.
+    if declared.pending.is_none()
+        && let Ok(Some(current)) = MetadataStore::read_local(journal.root(), &declared.name)
+        && declared.stream_id == Some(current.metadata.stream_id)
+        && let Err(error) = sync_declaration(journal, &declared.name, current.metadata.retirement.is_some())
+    {
+        tracing::warn!(stream = declared.name, error = %error.coded(), "cannot update the stream's declaration");
+    }
 }
 
 fn registry_settings(config: &BrokerConfig) -> StreamRegistrySettings {
@@ -354,6 +360,19 @@ impl StreamLifecycleController for StreamManager {
         self.local_metadata(name)
             .and_then(|metadata| metadata.live_log.published)
             .is_some_and(|location| is_s3_uri(&location))
+    }
+
+    fn awaits_takeover(&self, name: &str) -> bool {
+        self.takeovers.contains(name)
+    }
+
+    fn finish_takeover(&self, name: &str) {
+        if self.takeovers.contains(name) {
+            // The operation reports a failure when it needs the tables.
+            self.takeovers.wait_blocking(Some(name));
+            let _name_lock = self.lock_name(name);
+            self.end_takeover(name);
+        }
     }
 
     fn start(&self, stream: &OpenStreamParams) -> Result<StartedStreamIdentity, StreamStateChangeError> {

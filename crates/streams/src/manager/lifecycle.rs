@@ -93,6 +93,8 @@ pub(crate) fn change_stopped_stream<T>(
     let _name_lock = streams.lock_name(name);
     let missing = || LifecycleError::StreamNotFound { stream: name.to_owned() };
     let record = streams.record(name)?.ok_or_else(missing)?;
+    streams.clear_stable_mark(name)?;
+    streams.lake().ensure_taken_over(&record)?;
     catch_up(streams, &record, MetadataStore::read_local(streams.root(), name)?.ok_or_else(missing)?)?;
     let outcome = work(&mut streams.data_root(name));
     streams.unregister_unserved(name);

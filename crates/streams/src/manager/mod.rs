@@ -15,5 +15,7 @@ pub(crate) mod reload;
 pub(crate) mod replica;
 pub(crate) mod startup;
 pub(crate) mod stream_manager;
+pub(crate) mod takeover;
+pub(crate) mod takeover_queue;
 pub(crate) mod throttle;
 pub(crate) mod validate;

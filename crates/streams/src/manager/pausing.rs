@@ -68,6 +68,10 @@ impl StreamManager {
                 // still hold such rows from before the restart.
                 served.erased = Arc::clone(&before.erased);
             }
+            if let Some(replica) = replica {
+                // Publishers may be waiting for capacity on the replica.
+                served.waiting_shards = Arc::clone(&replica.waiting_shards);
+            }
             table.with([Arc::clone(added.insert(Arc::new(served)))])
         });
         if let Some(added) = added.as_ref().filter(|_| replica.is_none()) {
@@ -85,6 +89,8 @@ impl StreamManager {
 
     /// Refuses further admin operations and waits for the running ones. Returns `false` on timeout.
     pub fn end_operations(&self, timeout: Duration) -> bool {
+        self.takeovers.close();
+        self.lake().cancel_takeovers();
         let mut state = self.operations.state();
         state.is_closed = true;
         let waited = self.operations.ended.wait_timeout_while(state, timeout, |state| state.running > 0);
@@ -134,7 +140,9 @@ impl StreamManager {
         work: impl FnOnce() -> Result<T, E>,
     ) -> Result<T, E> {
         self.then_resume(name, || {
+            self.clear_stable_mark(name)?;
             self.hold(&[name.to_owned()]);
+            self.end_takeover(name);
             if self.find(name).is_some() {
                 self.stop_locked(name, PAUSE_DRAIN_TIMEOUT)?;
             } else if let Some(record) = self.record(name)? {
@@ -229,6 +237,7 @@ impl StreamManager {
         // Reserve the name, so that clients see "unavailable" instead of "unknown stream" until the deletion is
         // committed or the stream is served again.
         self.hold(std::slice::from_ref(name));
+        self.end_takeover(name);
         let served = self.find(name);
         if let Some(stream) = &served {
             self.disconnect_clients(stream);

@@ -32,7 +32,10 @@ impl StreamManager {
         let (before, after) = (by_name(&old), by_name(new));
         let names = before.keys().chain(after.keys()).copied();
         let changed: BTreeSet<&str> = names.filter(|name| before.get(name) != after.get(name)).collect();
-        // Other operations lock one name at a time, so holding several cannot deadlock.
+        for name in &changed {
+            self.wait_for_takeover(Some(name))?;
+        }
+        // Other operations hold no lock while they wait for one, so holding several cannot deadlock.
         let name_locks: Vec<_> = changed.iter().map(|name| self.lock_name(name)).collect();
         for declared in changed.iter().filter_map(|name| after.get(name)) {
             self.check_declaration(&merged, declared)?;

@@ -1,9 +1,10 @@
 //! Replicas: the streams that a follower serves from its own journal.
 //!
 //! A replica has subscribers only, and no files or tables. It is optional, because the leader serves any stream that
-//! has none. When the follower is promoted, each stream takes the place of its replica and keeps the subscribers.
+//! has none. After the follower's [promotion](super::takeover), each stream takes the place of its replica and keeps the
+//! clients.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use streamcast_config::{BrokerConfig, StreamConfig};
@@ -15,13 +16,14 @@ use streamcast_shards::ShardCommand;
 use streamcast_table::StreamMetadata;
 
 use super::build::{self, ServedStreamConstructorArgs};
-use super::declared_streams::{definition_config, reconcile_declarations};
+use super::declared_streams::definition_config;
 use super::lake_setup::StreamMetadataSummary;
-use super::lifecycle::current_record;
-use super::startup::{StartupFailures, map_in_parallel};
 use super::stream_manager::StreamManager;
 use crate::error::ServiceError;
 use crate::{DesiredStreamState, StreamRegistryRecord, read_declarations};
+
+/// Number of streams whose metadata a follower reads at once.
+const MAX_CONCURRENT_READS: usize = 16;
 
 /// Serializes changes of replicas with the application of the log.
 #[derive(Default)]
@@ -53,7 +55,7 @@ impl StreamManager {
         self.node.get().is_follower()
     }
 
-    fn replica(&self, name: &str) -> Option<Arc<ServedStream>> {
+    pub(super) fn replica(&self, name: &str) -> Option<Arc<ServedStream>> {
         self.table().find(name).filter(|stream| stream.is_replica).cloned()
     }
 
@@ -99,7 +101,8 @@ impl StreamManager {
     /// stops the replica.
     pub(super) fn replica_to_replace(&self, name: &str) -> Result<Option<Arc<ServedStream>>, ServiceError> {
         let Some(replica) = self.replica(name) else { return Ok(None) };
-        if self.record(name)?.is_some_and(|record| is_current(&replica, &record)) {
+        // The record of a replica that accepts rows changes only by those, and does so during the comparison.
+        if !replica.is_read_only_replica() || self.record(name)?.is_some_and(|record| is_current(&replica, &record)) {
             return Ok(Some(replica));
         }
         self.stop_replica(&replica);
@@ -111,8 +114,11 @@ impl StreamManager {
         Ok(self.on_writer(move |writer| writer.attach(id, true, |_| shared).map(drop))??)
     }
 
-    /// Closes a replica's subscribers, whose next attempt reaches the leader.
-    fn stop_replica(&self, replica: &ServedStream) {
+    /// Closes a replica's clients, whose next attempt reaches the leader.
+    pub(super) fn stop_replica(&self, replica: &ServedStream) {
+        if !replica.is_read_only_replica() {
+            return self.stop_without_flush(replica);
+        }
         self.table.change(|table| table.without(&replica.name).with_tombstone(replica));
         self.unregister(replica);
         for inbox in self.inboxes() {
@@ -149,13 +155,18 @@ impl StreamManager {
             }
         }
         let mut is_complete = true;
-        for (record, declared) in unread.iter().take_while(|_| !is_cancelled()) {
-            match self.lake().read_group_metadata(membership, record)? {
-                Some(metadata) => self.start_replica(declared, record, &metadata)?,
-                None => is_complete = false,
+        let mut first_error = None;
+        for streams in unread.chunks(MAX_CONCURRENT_READS).take_while(|_| !is_cancelled()) {
+            let results = self.lake().read_group_metadata(membership, streams.iter().map(|(record, _)| record));
+            for ((record, declared), result) in streams.iter().zip(results) {
+                match result {
+                    Ok(Some(metadata)) => self.start_replica(declared, record, &metadata)?,
+                    Ok(None) => is_complete = false,
+                    Err(error) => first_error = first_error.or(Some(error)),
+                }
             }
         }
-        Ok(is_complete)
+        first_error.map_or(Ok(is_complete), |error| Err(error.into()))
     }
 
     /// Serves the stream `read` as `metadata` describes it, unless its log or its metadata has changed since. Such a
@@ -198,42 +209,10 @@ impl StreamManager {
         let ids: Vec<_> = self.table().entries().iter().filter_map(|stream| stream.journal_id).collect();
         self.on_writer(move |writer| ids.into_iter().for_each(|id| writer.detach(id)))
     }
-
-    /// Recovers all streams after the tables were taken over, loads the registry, and starts the streams that it does
-    /// not declare. One that cannot be opened is marked as failed.
-    ///
-    /// # Errors
-    /// Fails if the journal or the registry cannot be read.
-    pub fn start_after_takeover(&self) -> Result<(), ServiceError> {
-        let (config, mut journal) = (self.config(), self.journal());
-        let mut records = journal.streams()?;
-        records.retain(|record| check_durable_name(&record.name).is_ok());
-        self.failed.unrecovered().extend(records.iter().map(|record| record.name.clone()));
-        // Starting a stream repeats a recovery that fails here, and reports the error.
-        map_in_parallel(&records, |record| current_record(self, record.clone()).is_ok());
-        reconcile_declarations(&config, &StartupFailures::default(), &mut journal)?;
-        self.registry.load(Box::new(journal))?;
-        let names = records.iter().map(|it| &it.name).chain(config.streams.iter().map(|it| &it.name));
-        let names = Vec::from_iter(names.filter(|name| !self.is_managed(name)).collect::<BTreeSet<_>>());
-        map_in_parallel(&names, |name| {
-            let _name_lock = self.lock_name(name);
-            self.start_declared(name).is_ok()
-        });
-        Ok(())
-    }
-
-    /// Stops the replicas that no stream has replaced.
-    pub fn stop_replicas(&self) {
-        let names: Vec<_> = self.table().served().filter(|it| it.is_replica).map(|it| it.name.clone()).collect();
-        for name in names {
-            let _name_lock = self.lock_name(&name);
-            self.replica(&name).into_iter().for_each(|replica| self.stop_replica(&replica));
-        }
-    }
 }
 
 /// Whether `replica` has the identity and schema of `record`, and has delivered all its rows.
-fn is_current(replica: &ServedStream, record: &JournalStreamMetadata) -> bool {
+pub(super) fn is_current(replica: &ServedStream, record: &JournalStreamMetadata) -> bool {
     let any_object = Schema::any_object();
     replica.stream_id.as_ref() == Some(&record.stream_id)
         && replica.floor == record.floor
@@ -242,7 +221,7 @@ fn is_current(replica: &ServedStream, record: &JournalStreamMetadata) -> bool {
 }
 
 /// The settings with which the leader serves a stream, or `None` if the control API has stopped it or is changing it.
-fn replica_config(
+pub(super) fn replica_config(
     config: &BrokerConfig,
     declaration: Option<&StreamRegistryRecord>,
     record: &JournalStreamMetadata,
@@ -255,5 +234,5 @@ fn replica_config(
             None => StreamConfig::undeclared(record.name.clone(), None),
         },
     };
-    Some(declared)
+    Some(StreamConfig { exactly_once: Some(record.exactly_once), ..declared })
 }

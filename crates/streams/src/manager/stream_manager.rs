@@ -30,6 +30,7 @@ use super::lake_setup::StreamMaintenanceRegistrar;
 use super::name_locks::{StreamNameLockGuard, StreamNameLocks};
 use super::pausing::OperationTracker;
 use super::replica::ReplicaGate;
+use super::takeover_queue::TakeoverQueue;
 use super::throttle::{AdminOperationPermit, AdminOperationThrottle};
 use super::{cleanup, lake_setup};
 use crate::error::ServiceError;
@@ -95,6 +96,8 @@ pub struct StreamManager {
     pub(super) failed: FailedStreams,
     pub(crate) replication: Option<Arc<dyn ReplicationProgress>>,
     pub(super) replica_gate: ReplicaGate,
+    /// The streams that this node has yet to take over since its promotion.
+    pub takeovers: Arc<TakeoverQueue>,
     /// The settings with which each stream of the control API was last started, without its schema.
     pub(super) managed_settings: Mutex<HashMap<String, StreamConfig>>,
     unfinished: Mutex<HashMap<String, (CreateStreamArgs, StreamConfig)>>,
@@ -137,6 +140,7 @@ impl StreamManager {
             operations: OperationTracker::default(),
             failed: FailedStreams::default(),
             replica_gate: ReplicaGate::default(),
+            takeovers: Arc::default(),
             managed_settings: Mutex::default(),
             unfinished: Mutex::default(),
             table,
@@ -347,7 +351,12 @@ impl StreamManager {
                     recorded(id);
                 }
                 let mut shared = replica.as_ref().map(|replica| Arc::clone(&replica.shared));
+                let is_attached = replica.as_ref().is_some_and(|replica| !replica.is_read_only_replica());
                 let (record, shared) = self.on_writer(move |writer| {
+                    // Attaching again would discard the state of the publishers that are connected.
+                    if is_attached && let Some(record) = writer.record(&spec.name)? {
+                        return Ok((record, shared));
+                    }
                     let record = writer.attach(id, spec.group_commit, |record| {
                         Arc::clone(shared.get_or_insert_with(|| build::new_state(&declaration, Some(record))))
                     });
@@ -458,7 +467,7 @@ impl StreamManager {
         &self.inboxes
     }
 
-    /// Stops serving a durable stream without accessing its files, which hang. Its rows stay in the journal. The caller
+    /// Stops serving a durable stream without accessing its files, which may hang. Its rows stay in the journal. The caller
     /// holds the name lock.
     pub(super) fn stop_without_flush(&self, stream: &ServedStream) {
         let Some(id) = stream.journal_id else { return };

@@ -22,6 +22,7 @@ impl StreamService {
     /// Fails if a row is invalid, or the stream is not served or has another UUID. Nothing is stored then.
     pub fn append(&self, name: &str, stream_id: &str, rows: String) -> Result<AppendedRows, ServiceError> {
         let _running = self.manager.begin_operation().ok_or(RejectedOperation::BrokerUnavailable)?;
+        self.manager.wait_for_takeover(Some(name))?;
         let Some(served) = self.manager.find(name) else {
             self.manager.record(name)?.ok_or_else(|| not_found(name))?;
             return Err(ServiceError::NotServed { name: name.to_owned() });

@@ -133,6 +133,7 @@ pub(super) fn kind_of(error: &ServiceError) -> AdminErrorKind {
         | ServiceError::DirectoryUnresponsive { .. }
         | ServiceError::ShardUnresponsive(_)
         | ServiceError::NotServed { .. }
+        | ServiceError::TakeoverPending
         | ServiceError::Busy { .. } => AdminErrorKind::Unavailable,
         ServiceError::Rejected(ConnectionNotFound(_) | PublisherNotFound(_))
         | ServiceError::Backup(BackupError::StreamNotInBackup { .. }) => AdminErrorKind::NotFound,

@@ -102,6 +102,7 @@ impl StreamService {
             AdminRequest::Show { stream } => json!(self.show(stream.as_str().into())?),
             AdminRequest::Streams { stream } => {
                 let manager = &*self.manager;
+                manager.takeovers.wait_blocking(stream.as_deref());
                 let mut streams =
                     listing::list(&manager.config(), &manager.journal(), Some(manager), stream.as_deref())?;
                 streams.retain(|stream| (call.is_visible)(&stream.name));
@@ -150,6 +151,8 @@ impl StreamService {
         &self,
         request: IdempotentStreamChangeRequest<'_>,
     ) -> Result<StoredIdempotentResponse, ControlApiError> {
+        // The checks need the stream's metadata.
+        self.manager.wait_for_takeover(Some(request.mutation.name)).map_err(|_| ControlApiError::BrokerUnavailable)?;
         self.manager.registry.mutate(request, Some(&*self.manager))
     }
 
@@ -171,6 +174,10 @@ impl StreamService {
         let _running = manager.begin_operation().ok_or(RejectedOperation::BrokerUnavailable)?;
         if locking != Locking::Nothing {
             self.check_own(name)?;
+        }
+        let taken_over = manager.wait_for_takeover((!name.is_empty()).then_some(name));
+        if !matches!(locking, Locking::Deletion | Locking::ForcedDeletion) {
+            taken_over?;
         }
         // Fail instead of hanging with the stream's name locked.
         if matches!(locking, Locking::Name | Locking::Declaration) {

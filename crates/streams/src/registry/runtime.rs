@@ -134,6 +134,14 @@ pub(crate) trait StreamLifecycleController: Send + Sync {
         false
     }
 
+    /// Returns true if a new leader has yet to take over the stream. It then brings the stream to its desired state.
+    fn awaits_takeover(&self, _name: &str) -> bool {
+        false
+    }
+
+    /// Waits for the takeover of a stream, or ends it, before an operation changes the stream.
+    fn finish_takeover(&self, _name: &str) {}
+
     /// Opens a stream, creating it if requested, and admits connections.
     ///
     /// # Errors

@@ -43,6 +43,7 @@ pub(super) fn recover(shared: &Arc<StreamRegistryInner>, runtime: &Arc<dyn Strea
     let records: Vec<StreamRegistryRecord> = shared.state().records.values().cloned().collect();
     for mut record in records {
         if deferred.contains(&record.name)
+            || runtime.awaits_takeover(&record.name)
             || shared.state().observed_state(&record.name) != ObservedStreamState::Unknown
         {
             continue;
@@ -174,7 +175,7 @@ impl StreamChangeExecutor<'_> {
         let published = self.shared.profile(&record).ok()?.published.as_deref();
         let uses_bucket = published.map_or_else(|| self.runtime.has_bucket(&record.name), is_s3_uri);
         let is_retired_locally = record.desired == DesiredStreamState::Retired && self.runtime.is_retired(&record.name);
-        (uses_bucket && !is_retired_locally).then_some(operation)
+        (self.runtime.awaits_takeover(&record.name) || (uses_bucket && !is_retired_locally)).then_some(operation)
     }
 
     fn run(&self, id: &str) {
@@ -186,6 +187,7 @@ impl StreamChangeExecutor<'_> {
         operation.status = StreamChangeStatus::Running;
         self.shared.state().update(record.clone(), Some(operation.clone()));
         drop(store_lock);
+        self.runtime.finish_takeover(&record.name);
         self.runtime.hold(std::slice::from_ref(&record.name));
         // Note whether the stream is fully stopped. If this operation is a new declaration that replaced a failed stop
         // request, it must complete that stop first.

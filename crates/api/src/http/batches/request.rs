@@ -69,6 +69,11 @@ impl FromRequestParts<Arc<StreamService>> for BatchApiRequestParts {
             reject_query_and_preconditions(parts).map_err(|error| ErrorResponse(error).into_response())?;
         }
         let Ok(caller) = AuthenticatedHttpCaller::from_request_parts(parts, service).await;
+        if !stream.is_empty() {
+            service.wait_for_takeover(&stream, !parts.method.is_safe() && parts.uri.path().ends_with("/entries")).await;
+        } else if parts.method.is_safe() {
+            service.manager.takeovers.wait(None).await;
+        }
         Ok(Self {
             service: Arc::clone(service),
             caller,

@@ -293,7 +293,10 @@ fn find_authorized(
         }
         return Err(RequestError::stream_not_found(name));
     }
-    request.service.find(name)
+    match action {
+        AuthAction::DataPublish => request.service.find_for_insert(name),
+        _ => request.service.find(name),
+    }
 }
 
 /// Renders a stream as the JSON object that the API returns.

@@ -7,12 +7,14 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use futures_util::{FutureExt as _, StreamExt as _};
+use futures_util::future::join_all;
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use streamcast_journal::{Command, DataLossRepairPlan, DeletedStream, JournalAccess};
 use streamcast_proto::{EmptyOffsetRange, JournalStreamMetadata, TRASH_DIRECTORY, check_durable_name};
 use streamcast_store::{StoreError, join_uri};
 use streamcast_sys::{failpoint, remove_durable};
-use streamcast_table::{CommitOptions, IcebergTable, OwnerFencingToken, StreamMetadata};
+use streamcast_table::{CommitOptions, IcebergTable, OwnerFencingToken, StreamMetadata, TableError};
+use tokio::sync::watch;
 
 use super::takeover::take_over_finished_table;
 use crate::TableLocations as _;
@@ -32,7 +34,13 @@ use crate::ownership::{
 };
 
 /// Maximum number of streams that are taken over concurrently.
-const MAX_CONCURRENT_TAKEOVERS: usize = 16;
+const MAX_CONCURRENT_TAKEOVERS: usize = 64;
+
+/// Maximum number of a stream's tables that are fenced concurrently. Each migration has added one.
+const MAX_CONCURRENT_TABLES: usize = 16;
+
+/// Timeout of the first attempt to take over a stream.
+const FIRST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Minimum interval between attempts to take over a stream, and the timeout of each retry.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
@@ -45,12 +53,12 @@ impl TableMaintenanceService {
     /// Makes this data root the owner of all streams in `journal`, which must have applied the whole replication log.
     /// No stream may be registered. Idempotent.
     ///
-    /// A stream that fails or takes longer than `timeout` is left to [`Self::ensure_taken_over`].
+    /// A stream that fails or takes too long is left to [`Self::ensure_taken_over`].
     ///
     /// # Errors
     /// Fails if the group's own bucket is unreachable, because another node may then do better.
-    pub fn take_over_group(&self, journal: &dyn JournalAccess, timeout: Duration) -> Result<(), LifecycleError> {
-        let Some(takeover) = self.takeover(timeout)? else { return Ok(()) };
+    pub fn take_over_group(&self, journal: &dyn JournalAccess) -> Result<(), LifecycleError> {
+        let Some(takeover) = self.takeover(FIRST_TIMEOUT)? else { return Ok(()) };
         self.context().set_this_root(takeover.this.clone());
         let (mut records, deleted) = (journal.streams()?, journal.recorded()?.deleted);
         records.retain(|record| check_durable_name(&record.name).is_ok());
@@ -75,7 +83,39 @@ impl TableMaintenanceService {
         Ok(())
     }
 
-    /// Retries the takeover of a stream that [`Self::take_over_group`] has left. Does nothing for any other stream.
+    /// Like [`Self::take_over_group`], but makes no request, and leaves every stream to [`Self::ensure_taken_over`]. The
+    /// data root must have no files from an earlier term as the leader.
+    ///
+    /// # Errors
+    /// Fails if the data root's identity cannot be read.
+    pub fn defer_group_takeover(
+        &self,
+        records: &[JournalStreamMetadata],
+        deleted: &[DeletedStream],
+    ) -> Result<(), LifecycleError> {
+        let context = self.context();
+        context.set_this_root(this_root(self.root())?);
+        let unpurged = deleted.iter().filter(|deleted| deleted.purged_us.is_none()).map(|deleted| &deleted.stream_id);
+        let stream_ids = records.iter().map(|record| &record.stream_id).chain(unpurged);
+        *context.pending_takeovers() = stream_ids.map(|id| (id.clone(), PendingTakeover::NotTried)).collect();
+        Ok(())
+    }
+
+    /// Whether the last attempt to take over the stream with this UUID found that it has another owner.
+    #[must_use]
+    pub fn is_takeover_refused(&self, stream_id: &str) -> bool {
+        matches!(
+            self.context().pending_takeovers().get(stream_id),
+            Some(PendingTakeover::Failed { is_refused: true, .. })
+        )
+    }
+
+    /// Makes the takeovers that are under way fail, and all later ones.
+    pub fn cancel_takeovers(&self) {
+        self.context().takeovers_cancelled.send_replace(true);
+    }
+
+    /// Takes over a stream that was deferred, or whose takeover has failed. Does nothing for any other stream.
     ///
     /// # Errors
     /// [`MetadataError::Store`] with the cause. The stream must not be opened.
@@ -98,26 +138,35 @@ impl TableMaintenanceService {
         work: impl AsyncFnOnce(&GroupTakeover<'_>) -> Result<(), LifecycleError>,
     ) -> Result<(), MetadataError> {
         let context = self.context();
-        let Some(mut pending) = context.pending_takeovers().get(stream_id).cloned() else { return Ok(()) };
-        if pending.failed_at.elapsed() >= RETRY_INTERVAL {
-            let retried = self.takeover(RETRY_TIMEOUT).and_then(|takeover| match takeover {
-                Some(takeover) => self.block_on(takeover.limit(work(&takeover))),
-                None => Ok(()),
-            });
-            let Err(error) = retried else {
-                context.pending_takeovers().remove(stream_id);
-                return Ok(());
-            };
-            pending = PendingTakeover::new(&error);
-            context.pending_takeovers().insert(stream_id.to_owned(), pending.clone());
-        }
-        Err(StoreError::Unavailable { action: "take over", uri: name.to_owned(), reason: pending.cause }.into())
+        let failed = |reason| StoreError::Unavailable { action: "take over", uri: name.to_owned(), reason }.into();
+        let timeout = match context.pending_takeovers().get(stream_id) {
+            None => return Ok(()),
+            Some(PendingTakeover::NotTried) => FIRST_TIMEOUT,
+            Some(PendingTakeover::Failed { at, .. }) if at.elapsed() >= RETRY_INTERVAL => RETRY_TIMEOUT,
+            Some(PendingTakeover::Failed { cause, .. }) => return Err(failed(cause.clone())),
+        };
+        let result = self.takeover(timeout).and_then(|takeover| match takeover {
+            Some(takeover) => self.block_on(takeover.limit(work(&takeover))),
+            None => Ok(()),
+        });
+        match &result {
+            Ok(()) => context.pending_takeovers().remove(stream_id),
+            Err(error) => context.pending_takeovers().insert(stream_id.to_owned(), PendingTakeover::new(error)),
+        };
+        result.map_err(|error| failed(error.to_string()))
     }
 
     /// Returns `None` if the data root is not replicated.
     fn takeover(&self, timeout: Duration) -> Result<Option<GroupTakeover<'_>>, LifecycleError> {
         let Some(membership) = GroupMembership::read(self.root())? else { return Ok(None) };
-        Ok(Some(GroupTakeover { storage: self.storage(), membership, this: this_root(self.root())?, timeout }))
+        let cancelled = self.context().takeovers_cancelled.subscribe();
+        Ok(Some(GroupTakeover {
+            storage: self.storage(),
+            membership,
+            this: this_root(self.root())?,
+            timeout,
+            cancelled,
+        }))
     }
 
     /// Deletes the files that this data root has from a term as the leader, because a follower would not purge erased
@@ -134,28 +183,28 @@ impl TableMaintenanceService {
         remove_directory(&self.root().join(TRASH_DIRECTORY))
     }
 
-    /// Reads a stream's metadata from its bucket, for a follower. Returns `None` if it is not there yet, or does not
-    /// describe the log in `record`.
-    ///
-    /// # Errors
-    /// Fails if the bucket does not answer within a few seconds, or the metadata is corrupt.
-    pub fn read_group_metadata(
+    /// Concurrently reads the metadata of streams from their buckets, for a follower. A result is `None` if the metadata
+    /// is not there yet or does not describe the record's log. It is an error if the bucket does not answer within a few
+    /// seconds, or the metadata is corrupt.
+    pub fn read_group_metadata<'a>(
         &self,
         membership: &GroupMembership,
-        record: &JournalStreamMetadata,
-    ) -> Result<Option<StreamMetadata>, LifecycleError> {
+        records: impl Iterator<Item = &'a JournalStreamMetadata>,
+    ) -> Vec<Result<Option<StreamMetadata>, LifecycleError>> {
         let storage = self.storage();
-        let read = async {
+        let read = async |record: &JournalStreamMetadata| {
             let Some(prefix) = location(storage, membership, &record.stream_id).await? else { return Ok(None) };
-            Ok::<_, LifecycleError>(storage.metadata_store(&record.name).current_at_prefix(&prefix).await?)
+            let found = storage.metadata_store(&record.name).current_at_prefix(&prefix).await?.map(|it| it.metadata);
+            Ok(found.filter(|found| found.stream_id == record.stream_id && found.live_log.name == record.log))
         };
-        let unresponsive = |_| MaintenanceError::BucketUnresponsive {
+        let unresponsive = || MaintenanceError::BucketUnresponsive {
             location: membership.url.clone(),
             seconds: FOLLOWER_READ_TIMEOUT.as_secs(),
         };
-        let found = self.block_on(async { tokio::time::timeout(FOLLOWER_READ_TIMEOUT, read).await });
-        let found = found.map_err(unresponsive)??.map(|found| found.metadata);
-        Ok(found.filter(|found| found.stream_id == record.stream_id && found.live_log.name == record.log))
+        let results = self.block_on(async {
+            join_all(records.map(|record| tokio::time::timeout(FOLLOWER_READ_TIMEOUT, read(record)))).await
+        });
+        results.into_iter().map(|result| result.unwrap_or_else(|_| Err(unresponsive().into()))).collect()
     }
 
     /// Skips 2^40 offsets in every stream that accepts rows, because an earlier leader may have acknowledged rows that
@@ -191,16 +240,21 @@ impl TableMaintenanceService {
     }
 }
 
-/// The last failure to take over a stream.
+/// The state of a stream that is not taken over yet.
 #[derive(Debug, Clone)]
-pub(crate) struct PendingTakeover {
-    cause: String,
-    failed_at: Instant,
+pub(crate) enum PendingTakeover {
+    NotTried,
+    Failed { cause: String, at: Instant, is_refused: bool },
 }
 
 impl PendingTakeover {
     fn new(error: &LifecycleError) -> Self {
-        Self { cause: error.to_string(), failed_at: Instant::now() }
+        let is_refused = matches!(
+            error,
+            LifecycleError::Metadata(MetadataError::Fenced { .. })
+                | LifecycleError::Table(TableError::OwnerMismatch { .. })
+        );
+        Self::Failed { cause: error.to_string(), at: Instant::now(), is_refused }
     }
 }
 
@@ -209,16 +263,22 @@ struct GroupTakeover<'a> {
     membership: GroupMembership,
     this: OwnerFencingToken,
     timeout: Duration,
+    cancelled: watch::Receiver<bool>,
 }
 
 impl GroupTakeover<'_> {
-    /// Cancels `work` after the timeout. Every step of a takeover can be repeated.
+    /// Cancels `work` after the timeout, or at a shutdown. Every step of a takeover can be repeated.
     async fn limit<T>(&self, work: impl Future<Output = Result<T, LifecycleError>>) -> Result<T, LifecycleError> {
         let unresponsive = |_| MaintenanceError::BucketUnresponsive {
             location: "the bucket".to_owned(),
             seconds: self.timeout.as_secs(),
         };
-        tokio::time::timeout(self.timeout, work).await.map_err(unresponsive)?
+        let mut cancelled = self.cancelled.clone();
+        tokio::select! {
+            biased;
+            () = cancelled.wait_for(|is_cancelled| *is_cancelled).map(drop) => Err(MaintenanceError::ShutdownTimeout.into()),
+            result = tokio::time::timeout(self.timeout, work) => result.map_err(unresponsive)?,
+        }
     }
 
     /// Whether `owner` is this data root or an earlier leader of its group.
@@ -305,9 +365,12 @@ impl GroupTakeover<'_> {
             (&metadata.live_log, CommitOptions { owner: metadata.owner.clone(), ..Default::default() });
         // Only a table that exists can be fenced.
         IcebergTable::create_or_open(objects, &table_spec(&layout(stream, live)?, live)?).await?;
-        for (prefix, log) in metadata.tables() {
-            take_over_finished_table(objects, &metadata, &join_uri(prefix, log), &commit).await?;
-        }
+        let tables: Vec<_> = metadata.tables().map(|(prefix, log)| join_uri(prefix, log)).collect();
+        futures_util::stream::iter(&tables)
+            .map(|table| take_over_finished_table(objects, &metadata, table, &commit))
+            .buffer_unordered(MAX_CONCURRENT_TABLES)
+            .try_collect::<()>()
+            .await?;
         failpoint("group: tables taken over");
         // Read the table and the metadata again only now, because the earlier owner could change both until here.
         let files = match IcebergTable::open_strict(objects, &live.table()).await? {

@@ -212,6 +212,7 @@ impl StreamService {
         inserted: &CommittedBatch,
         started: Instant,
     ) -> Result<(), RequestError> {
+        self.wait_for_takeover(&stream.served.name, false).await;
         match self.manager.wait_published(stream.journal_id, inserted.end(), started + MAX_PUBLISH_WAIT) {
             Some(published) => published.await,
             // Report an error: the stream was stopped after the rows were committed to the journal, so they will not
