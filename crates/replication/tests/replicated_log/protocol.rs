@@ -233,6 +233,31 @@ fn a_deposed_leader_that_races_with_key_deletion_is_fenced() {
 }
 
 #[test]
+fn a_long_etcd_log_is_trimmed_in_steps() {
+    let world = World::new(1);
+    let group = world.run(open(&world, Backend::Etcd, None)).unwrap();
+    let mut leader = world.run(take_over(&group, "a")).unwrap();
+    let slots = || world.state().servers.etcd_slots.len();
+    // The second trim must first find where the log begins.
+    for _ in 0..2 {
+        for _ in 0..7000 {
+            world.run(leader.barrier()).unwrap();
+        }
+        let ticket = world.run(leader.begin_checkpoint()).unwrap();
+        let uploaded = world.run(group.upload_checkpoint(&ticket, &b""[..])).unwrap();
+        let checkpoint = world.run(group.commit_checkpoint(&uploaded)).unwrap();
+        let mut trim = std::pin::pin!(group.trim(&checkpoint));
+        let mut before = slots();
+        while let Err(wake_ms) = world.poll(trim.as_mut()) {
+            world.advance_to(wake_ms);
+            assert!(before - slots() <= 2048, "from {before} to {}", slots());
+            before = slots();
+        }
+        assert_eq!(slots(), 2, "the claim and the marker");
+    }
+}
+
+#[test]
 fn the_floor_only_moves_forward() {
     scenario(Backend::Bucket, async |_, group, mut leader| {
         let earlier = group.upload_checkpoint(&leader.begin_checkpoint().await?, &b"earlier"[..]).await?;
