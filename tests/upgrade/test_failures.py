@@ -70,6 +70,23 @@ class Failures(AsyncTestCase):
         await self.fails("the binary cannot start", "--binary", broken)
         await self.assert_nothing_is_lost(starts=2)
 
+    async def test_program_that_cannot_start_undoes_its_format_migration(self):
+        other = self.broker.home / "other.toml"
+        other.write_text("[[stream]]\nname = 'r'\ndurable = false\n")
+        to_format_12 = self.broker.home / "format.py"
+        to_format_12.write_text(f"""import sqlite3
+journal = sqlite3.connect("{self.broker.root}/journal.db")
+journal.executescript("ALTER TABLE streams DROP unique_key; ALTER TABLE streams DROP is_stable")
+journal.executescript("DROP TABLE unique_keys; DROP TABLE loads; PRAGMA user_version = 12")
+journal.close()
+""")
+        arguments = f"--config {other} --root {self.broker.root} --listen 127.0.0.1:{self.broker.port}"
+        broken = wrapper(self.broker, in_start=f"{sys.executable} {to_format_12}; set -- {arguments}")
+        await self.fails("the binary cannot start", "--binary", broken)
+        # The previous program is the same build, so it finds format 12 and migrates it too.
+        self.assertEqual(self.broker.log_path.read_text().count("migrating the journal format"), 2)
+        await self.assert_nothing_is_lost(starts=2)
+
     async def test_only_harmless_settings_may_change(self):
         before = self.config.read_text()
         for text, expected in [(before + "[[stream]]\nname = 'new'\n", "stream"), ("control_listen = '127.0.0.1:1'\n" + before, "control_listen"),

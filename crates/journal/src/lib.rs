@@ -150,6 +150,7 @@ pub use storage::high_watermark::{HIGH_WATERMARK_FILE, LostAcknowledgedOffsetRan
 pub use storage::loads::LoadRecord;
 pub use storage::publisher_state::{IdempotencyReceiptRecord, PublisherMarkRecord, PublisherState, ValidatorRecord};
 pub use storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotentRequestKind};
+pub use storage::rollback::JournalFormat;
 pub use storage::root_lock::{DataRootLock, ROOT_LOCK_FILE, ReservedDataRoot, is_file_locked};
 pub use unique::{KeyHash, UniqueKeyFilter};
 pub use vfs::fatal::StorageFaultWatch;

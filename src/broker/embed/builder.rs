@@ -39,6 +39,8 @@ pub(crate) struct HostSettings {
     pub upgrades: Option<Arc<UpgradeControl>>,
     /// Whether the shards accept nothing until the caller has resumed the connections of an upgrade.
     pub is_upgrading: bool,
+    /// Names of the streams that were served until that upgrade.
+    pub served_streams: Vec<String>,
     pub http: HostHttpSettings,
 }
 

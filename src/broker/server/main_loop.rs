@@ -2,15 +2,16 @@
 
 use std::io::Write as _;
 use std::ops::ControlFlow;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use sd_notify::NotifyState;
 use streamcast_config::BrokerConfig;
-use streamcast_journal::JournalError;
+use streamcast_journal::{JournalError, JournalFormat};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_streams::ServiceError;
 use streamcast_sys::failpoint;
@@ -27,6 +28,9 @@ use crate::broker::upgrade::{ConnectionCloser, Executable, Handover, UpgradeCont
 
 /// Pause before a failed restart is tried again.
 const RESTART_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time for which an upgraded node tries to rejoin its group, before it returns to the previous program.
+const UPGRADE_RETRY_LIMIT: Duration = Duration::from_secs(30);
 
 /// Wakes the main loop because an upgrade was requested or checked.
 const UPGRADE_EVENT: &str = "upgrade";
@@ -66,12 +70,20 @@ pub(crate) fn serve(
     handover.iter().for_each(|handover| events.upgrades.set_running(handover.summary.id.clone()));
     let (mut closer, mut is_announced) = (ConnectionCloser::default(), false);
     loop {
-        let broker = match events.start_broker(&config, listeners.take(), handover.is_some()) {
-            Ok(Some(broker)) => broker,
-            Ok(None) => return Ok(()),
-            Err(error) => {
-                handover.into_iter().for_each(|handover| events.roll_back(handover, &error));
+        let may_go_back = handover.as_ref().is_some_and(|handover| handover.previous.is_some());
+        // A journal that cannot be read is not migrated either.
+        let format = may_go_back.then(|| JournalFormat::read(&config.root).ok()).flatten();
+        let start = || events.start_broker(&config, listeners.take(), handover.as_ref());
+        let broker = match catch_unwind(AssertUnwindSafe(start)) {
+            Ok(Ok(Some(broker))) => broker,
+            Ok(Ok(None)) => return Ok(()),
+            Ok(Err(error)) => {
+                events.roll_back(handover, format, &error.coded().to_string());
                 return Err(error);
+            }
+            Err(panic) => {
+                events.roll_back(handover, format, "it panicked");
+                resume_unwind(panic);
             }
         };
         if let Some(handover) = handover.take() {
@@ -182,20 +194,25 @@ impl MainLoopEvents {
         &mut self,
         config: &BrokerConfig,
         listeners: Option<Arc<RetainedListeners>>,
-        is_upgrading: bool,
+        handover: Option<&Handover>,
     ) -> Result<Option<RunningBroker>, BrokerError> {
         let (rejoins, mut pause) = (listeners.is_some() && config.replication.is_some(), Duration::ZERO);
+        let may_go_back = handover.is_some_and(|handover| handover.previous.is_some());
+        let began = Instant::now();
         while !rejoins || self.wait(pause, None).is_continue() {
             let host = HostSettings {
                 is_dedicated_process: true,
                 may_restart: true,
                 listeners: listeners.clone(),
                 upgrades: Some(Arc::clone(&self.upgrades)),
-                is_upgrading,
+                is_upgrading: handover.is_some(),
+                served_streams: handover.iter().flat_map(|handover| handover.summary.streams.keys().cloned()).collect(),
                 ..HostSettings::default()
             };
             match RunningBroker::start(config, host) {
-                Err(error) if rejoins && may_pass(&error) => {
+                Err(error)
+                    if rejoins && may_pass(&error) && !(may_go_back && began.elapsed() >= UPGRADE_RETRY_LIMIT) =>
+                {
                     tracing::warn!(error = %error.coded(), "cannot rejoin the group; retrying")
                 }
                 started => {
@@ -219,10 +236,14 @@ impl MainLoopEvents {
     }
 
     /// Returns to the program before an upgrade, because this one cannot start. Returns if that is impossible.
-    fn roll_back(&mut self, mut handover: Handover, cause: &BrokerError) {
+    fn roll_back(&mut self, handover: Option<Handover>, format: Option<JournalFormat>, cause: &str) {
+        let Some(mut handover) = handover else { return };
         let Some(previous) = handover.previous.take() else { return };
-        tracing::error!(error = %cause.coded(), "cannot start; returning to the previous program");
-        handover.summary.error = Some(format!("the binary cannot start: {}", cause.coded()));
+        tracing::error!(error = cause, "cannot start; returning to the previous program");
+        if let Some(Err(error)) = format.as_ref().map(JournalFormat::restore) {
+            return tracing::error!(error = %error.coded(), "the previous program could not open the journal");
+        }
+        handover.summary.error = Some(format!("the binary cannot start: {cause}"));
         let error = self.execute(&handover, &previous);
         tracing::error!(%error, "cannot execute the previous program");
     }

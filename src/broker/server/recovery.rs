@@ -90,6 +90,7 @@ impl RecoveredRoot {
         reconcile_declarations(config, &failures, &mut journal)?;
         warn_of_unused_guards(config, &managed);
         let lake = group_lake.map_or_else(open_lake, Ok)?;
+        lake.set_checked_streams(host.served_streams.iter().cloned());
         if let Some(node) = &mut replication {
             node.finish_recovery(&lake, &mut journal)?;
         }

@@ -35,7 +35,7 @@ impl RunningBroker {
         self.shut_down(false)
     }
 
-    /// With `is_restart`, the next leader waits for this shutdown, so it leaves the tables and slow clients behind.
+    /// With `is_restart`, the next leader or program waits for this shutdown, so it leaves the tables and slow clients behind.
     pub(super) fn shut_down(mut self, is_restart: bool) -> Result<(), BrokerError> {
         self.retained_listeners = None;
         self.unix_socket = None;
@@ -87,7 +87,8 @@ impl RunningBroker {
         }
         // The tables of a node that has lost its replication log belong to the next leader.
         if is_restart || self.streams.is_follower() || self.node.get().is_log_unavailable {
-            self.lake.stop(Instant::now(), &self.streams.failed_streams());
+            // Without replication this is an upgrade, whose `execve` ends all threads.
+            self.lake.suspend(self.replication.is_some());
         } else {
             self.flush_tables(deadline);
         }

@@ -26,7 +26,8 @@ pub const JOURNAL_FILE: &str = "journal.db";
 /// SQLite application id of a journal: `scuj` in ASCII.
 const APPLICATION_ID: i32 = 0x7363_756a;
 
-/// Schema migrations. Format `n` is the result of applying the first `n` to an empty database.
+/// Schema migrations. Format `n` is the result of applying the first `n` to an empty database. Those after format 12 may
+/// only add tables and columns, so that a [failed upgrade](super::rollback) can undo them.
 const MIGRATIONS: [&str; 13] = [
     "
     CREATE TABLE streams (
@@ -289,15 +290,17 @@ pub(crate) fn upgrade(connection: &Connection, path: &Path) -> Result<(), Journa
             "migrating the journal format; earlier versions will not be able to open it"
         );
     }
-    for (step, tables) in MIGRATIONS.iter().enumerate().skip(version.max(0) as usize) {
+    migrate(connection, version, MIGRATIONS.len() as i32).map_err(fail)
+}
+
+/// Applies the migrations that lead from the format `from` to the format `to`.
+pub(super) fn migrate(connection: &Connection, from: i32, to: i32) -> rusqlite::Result<()> {
+    for (step, tables) in MIGRATIONS.iter().enumerate().take(to.max(0) as usize).skip(from.max(0) as usize) {
         let next = step + 1;
-        let tables =
-            if *tables == CHECKSUM_MIGRATION { &checksum::upgrade(connection).map_err(fail)? } else { *tables };
-        connection
-            .execute_batch(&format!(
-                "BEGIN IMMEDIATE; {tables} PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {next}; COMMIT"
-            ))
-            .map_err(fail)?;
+        let tables = if *tables == CHECKSUM_MIGRATION { &checksum::upgrade(connection)? } else { *tables };
+        connection.execute_batch(&format!(
+            "BEGIN IMMEDIATE; {tables} PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {next}; COMMIT"
+        ))?;
     }
     Ok(())
 }

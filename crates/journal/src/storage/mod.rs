@@ -11,6 +11,7 @@ pub(crate) mod mark_history;
 pub(crate) mod publisher_owners;
 pub(crate) mod publisher_state;
 pub(crate) mod receipts;
+pub(crate) mod rollback;
 pub(crate) mod root_lock;
 pub(crate) mod stream_records;
 pub(crate) mod timestamps;

@@ -5,8 +5,9 @@ mod log_tables;
 
 pub use log_tables::StreamLogs;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -48,6 +49,10 @@ pub struct TableMaintenanceService {
     stop: watch::Sender<bool>,
     /// Background tasks of each stream, keyed by its journal id.
     tasks: Mutex<HashMap<u32, Vec<JoinHandle<()>>>>,
+    /// Whether dropping the service gives running steps time to end.
+    awaits_steps: AtomicBool,
+    /// Names of the streams whose next registration does not open their tables.
+    checked_streams: Mutex<HashSet<String>>,
 }
 
 impl std::fmt::Debug for TableMaintenanceService {
@@ -80,7 +85,20 @@ impl TableMaintenanceService {
             runtime::start_runtime(&settings.cores, settings.shares_cores).map_err(MaintenanceError::ThreadLimit)?;
         let context = Arc::new(SharedMaintenanceResources::open(root, journal, runtime.handle(), settings)?);
         let (stop, _) = watch::channel(false);
-        Ok(Self { context, runtime: Some(runtime), stop, tasks: Mutex::default() })
+        Ok(Self {
+            context,
+            runtime: Some(runtime),
+            stop,
+            tasks: Mutex::default(),
+            awaits_steps: AtomicBool::new(true),
+            checked_streams: Mutex::default(),
+        })
+    }
+
+    /// Names the streams that this process has served until an upgrade, without unlocking the data root. They are not
+    /// stale, so their tables are checked at the first write, like those in a bucket, instead of at their registration.
+    pub fn set_checked_streams(&self, names: impl IntoIterator<Item = String>) {
+        self.checked_streams.lock().unwrap_or_else(PoisonError::into_inner).extend(names);
     }
 
     /// Registers a stream, or registers it again after its log or settings changed.
@@ -101,8 +119,9 @@ impl TableMaintenanceService {
         state.shared.lake.update(&sealing::view_metrics(&view));
         state.measure_files(&self.context.catalog);
         sealing::measure_unsealed(&self.context, &state)?;
+        let was_checked = self.checked_streams.lock().unwrap_or_else(PoisonError::into_inner).remove(&state.name);
         self.block_on(async {
-            startup_check::check_before_serving(&self.context, &state).await?;
+            startup_check::check_before_serving(&self.context, &state, was_checked).await?;
             // Fail if a local Parquet file that the catalog does not list has rows newer than the journal. For a local
             // table, `check_before_serving` has already checked this.
             if !state.is_local() {
@@ -556,8 +575,9 @@ impl Drop for TableMaintenanceService {
         }
         if let Some(runtime) = self.runtime.take() {
             // Do not wait for a running compaction; the next startup deletes its leftovers.
-            self.context.domains.shut_down(Instant::now() + TASK_GRACE);
-            runtime.shutdown_timeout(TASK_GRACE);
+            let grace = if self.awaits_steps.load(Relaxed) { TASK_GRACE } else { Duration::ZERO };
+            self.context.domains.shut_down(Instant::now() + grace);
+            runtime.shutdown_timeout(grace);
         }
     }
 }

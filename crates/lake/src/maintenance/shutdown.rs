@@ -1,6 +1,6 @@
 //! Graceful shutdown: seals, publishes and purges what is pending within the shutdown deadline.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Acquire;
@@ -69,8 +69,13 @@ pub(crate) fn finish_with_watchdog(
     deadline: Instant,
 ) -> Vec<UnflushedStream> {
     let mut domains: BTreeMap<usize, Vec<StreamWithTasks>> = BTreeMap::new();
+    let postponed = postponed_flushes(context);
     for stream in context.all_streams() {
         let tasks = tasks.remove(&stream.id).unwrap_or_default();
+        if postponed.contains(&stream.id) {
+            tasks.iter().for_each(JoinHandle::abort);
+            continue;
+        }
         domains.entry(stream.domain.index).or_default().push((stream, tasks));
     }
     let (mut unflushed, mut running) = (Vec::new(), Vec::new());
@@ -111,6 +116,30 @@ pub(crate) fn finish_with_watchdog(
         unflushed.extend(left.filter(|left| left.unpublished_rows > 0));
     }
     unflushed
+}
+
+/// Returns the journal ids of the streams that a shutdown leaves unflushed, so that its time does not grow with their
+/// number. Of the streams whose rows are no safer in their tables than in the journal, it flushes only the
+/// `max_flush_streams` that have waited longest. Those are the streams with tables in the data root, or with replication.
+fn postponed_flushes(context: &SharedMaintenanceResources) -> HashSet<u32> {
+    let is_replicated = context.is_replicated();
+    let mut streams = context.all_streams();
+    streams.retain(|stream| {
+        let lake = &stream.shared.lake;
+        let has_rows = stream.has_unsealed() || lake.published_end() < lake.sealed_end();
+        let is_optional = is_replicated || stream.ownership.as_ref().is_some_and(|it| !it.claim.is_external);
+        stream.settings.maintain && has_rows && is_optional
+    });
+    streams.sort_by_cached_key(|stream| stream.shared.lake.unpublished_since_us.load(Acquire));
+    let beyond_budget = streams.iter().enumerate().filter(|(rank, stream)| *rank >= stream.settings.max_flush_streams);
+    let postponed: HashSet<_> = beyond_budget.map(|(_, stream)| stream.id).collect();
+    if !postponed.is_empty() {
+        tracing::info!(
+            streams = postponed.len(),
+            "streams beyond max_flush_streams publish their last rows after the next start"
+        );
+    }
+    postponed
 }
 
 /// Finishes each bucket's streams concurrently, so an unresponsive bucket delays only its own streams.

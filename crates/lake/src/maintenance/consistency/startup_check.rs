@@ -272,13 +272,17 @@ pub(crate) async fn check_before_metadata_write(
 
 /// Checks a stream before it accepts rows. A fenced stream is served to subscribers only. The check waits for a bucket
 /// only if the stream could not accept rows without it. An unreadable table is left for publishing to report.
+/// `was_checked` is whether the stream was served until an upgrade.
 pub(crate) async fn check_before_serving(
     context: &Arc<SharedMaintenanceResources>,
     stream: &Arc<StreamMaintenanceState>,
+    was_checked: bool,
 ) -> Result<(), MaintenanceError> {
     update_note(context, stream, |_| {});
     let (is_refusing, location) = (stream.shared.status.get().is_fenced, stream.location.clone());
-    let result = if stream.is_local() {
+    let result = if was_checked && !is_refusing && !stream.is_copy() {
+        Ok(())
+    } else if stream.is_local() {
         open_and_verify(context, stream).await
     } else if stream.is_copy() || is_refusing && stream.has_tasks() && context.jobs.get().is_some() {
         let timed_out = |_| Err(MaintenanceError::BucketUnresponsive { location, seconds: RECORD_TIMEOUT.as_secs() });

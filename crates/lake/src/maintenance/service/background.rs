@@ -133,6 +133,16 @@ impl TableMaintenanceService {
         self.stop.send_replace(true);
     }
 
+    /// Aborts all tasks, for a broker whose streams another one continues. Flushes and releases nothing; the next start
+    /// cleans up as after a crash. Unless `awaits_steps` is set, not even steps that block a thread get time to end.
+    pub fn suspend(&self, awaits_steps: bool) {
+        self.halt();
+        let tasks: Vec<_> = std::mem::take(&mut *self.tasks()).into_values().flatten().collect();
+        tasks.iter().for_each(JoinHandle::abort);
+        self.awaits_steps.store(awaits_steps, Relaxed);
+        self.context.close_readers();
+    }
+
     /// Stops all tasks, then seals, publishes and purges until `deadline`, and releases the published streams. The
     /// writer must accept no more rows and still be running. Returns the streams that could not be fully published.
     ///
