@@ -52,11 +52,13 @@ class DiskGuard(AsyncTestCase):
             until(lambda: self.metric("stream_refused_for_space", "small"))
             self.assertGreater(self.metric("disk_reserve_bytes"), 4 << 20, "the reserve was released without need")
             self.assertEqual(self.api.insert("small", [entry(10)]).status, 503)
+            until(lambda: self.api.get("/readyz").json["status"] == "disk_full")
             yield broker
 
     def assert_recovers(self) -> None:
         until(lambda: self.api.insert("small", [entry(10)]).status == 200)
         until(lambda: self.metric("disk_reserve_bytes") > 4 << 20)
+        until(lambda: self.api.get("/readyz").status == 200)
 
     async def test_stream_that_fills_the_disk_is_refused_and_the_others_continue(self):
         async with self.serving() as (_, broker):

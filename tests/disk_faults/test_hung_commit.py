@@ -1,31 +1,43 @@
-"""A commit that hangs makes the broker unready."""
+"""A commit that hangs or fails makes the broker unready."""
 
 import asyncio
 import json
-import shutil
-import subprocess
+import tempfile
+from pathlib import Path
 
 from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, http, row, stream
+from support.faulty_disk import FaultyDisk
 
 
 class HungCommit(AsyncTestCase):
+    async def asyncSetUp(self):
+        await super().asyncSetUp()
+        self.disk = FaultyDisk(Path(self.enterContext(tempfile.TemporaryDirectory())))
+        self.broker = await self.enterAsyncContext(Broker(stream("r", A), prefix=self.disk.prefix))
+        await self.broker.publish("r", row(0))
+
+    async def wait_for_readiness(self, code: int) -> str:
+        """Returns the status that comes with the code."""
+        async with asyncio.timeout(TIMEOUT_S):
+            while (answer := await http(self.broker.port, "GET", "/readyz")).code != code:
+                await asyncio.sleep(0.2)
+        return json.loads(answer.text)["status"]
+
     async def test_broker_is_unready_until_the_disk_answers(self):
-        if not shutil.which("strace"):
-            self.skipTest("needs strace")
-        broker = await self.enterAsyncContext(Broker(stream("r", A)))
-        await broker.publish("r", row(0))
-        hang = "-e", "trace=fsync,fdatasync", "-e", "inject=fsync,fdatasync:delay_enter=600s"
-        with subprocess.Popen(["strace", "-f", "-o", "/dev/null", "-p", str(broker.process.pid), *hang], stderr=subprocess.PIPE) as tracer:
-            try:
-                if b"attached" not in tracer.stderr.readline():
-                    self.skipTest("the broker cannot be traced")
-                published = asyncio.create_task(broker.publish("r", row(1)))
-                async with asyncio.timeout(TIMEOUT_S):
-                    while (answer := await http(broker.port, "GET", "/readyz")).code == 200:
-                        await asyncio.sleep(0.2)
-                self.assertEqual((answer.code, json.loads(answer.text), published.done()), (503, {"status": "commit_stalled"}, False))
-                self.assertEqual((await http(broker.port, "GET", "/healthz")).code, 200)
-            finally:
-                tracer.kill()
+        await self.wait_for_readiness(200)
+        self.disk.fail("hung_syncs")
+        published = asyncio.create_task(self.broker.publish("r", row(1)))
+        self.assertEqual((await self.wait_for_readiness(503), published.done()), ("commit_stalled", False))
+        self.assertEqual((await http(self.broker.port, "GET", "/healthz")).code, 200)
+        self.disk.heal()
         self.assertIn("ok", (await published)[0])
-        self.assertEqual((await http(broker.port, "GET", "/readyz")).code, 200)
+        await self.wait_for_readiness(200)
+
+    async def test_broker_is_unready_while_commits_fail_and_recovers_without_rows(self):
+        await self.wait_for_readiness(200)
+        self.disk.fail("failing_writes")
+        self.assertEqual((await self.broker.publish("r", row(1)))[0]["error"], "commit_failed")
+        self.assertEqual(await self.wait_for_readiness(503), "commit_failing")
+        self.disk.heal()
+        await self.wait_for_readiness(200)
+        self.assertEqual(await self.broker.publish("r", row(1)), [{"ok": [2]}])

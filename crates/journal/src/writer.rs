@@ -240,9 +240,10 @@ fn is_superseded_run(run: PublisherProcessIdentity, mark: PublisherSequenceMark)
 
 impl WriterThread {
     fn run(mut self) {
+        self.process.commits.register_writer();
         let mut stopping = false;
         loop {
-            self.process.load.begin_step();
+            self.process.commits.begin_step();
             let first = if stopping || self.has_deferred_jobs() { self.try_next() } else { self.wait() };
             if first.is_none() && !self.has_deferred_jobs() {
                 break;
@@ -277,7 +278,7 @@ impl WriterThread {
     /// Blocks for the next job. Idle time is used for WAL preallocation, eviction and checkpoints.
     fn wait(&mut self) -> Option<WriterJobOrStop> {
         loop {
-            self.process.load.begin_step();
+            self.process.commits.begin_step();
             if let Some(next) = self.try_next() {
                 return Some(next);
             }
@@ -286,7 +287,7 @@ impl WriterThread {
                 continue;
             }
             self.shared_core.set_writer_idle();
-            self.process.load.set_idle();
+            self.process.commits.set_idle();
             let idle_delay = self.evictions.idle_delay();
             let command = match self.waiter.receive(
                 &self.queue,
@@ -296,17 +297,20 @@ impl WriterThread {
                 Ok(command) => command,
                 Err(RecvTimeoutError::Disconnected) => return None,
                 Err(RecvTimeoutError::Timeout) if idle_delay.is_some() => {
-                    self.process.load.begin_step();
+                    self.process.commits.begin_step();
                     self.evict();
                     continue;
                 }
                 Err(RecvTimeoutError::Timeout) => {
                     self.checkpointer.on_idle();
-                    self.store.wait_idle(&self.queue, |queue| self.waiter.receive_when_idle(queue))?
+                    self.store.wait_idle(&self.queue, |queue| {
+                        self.process.commits.set_blocked(false);
+                        self.waiter.receive_when_idle(queue)
+                    })?
                 }
             };
             self.shared_core.set_writer_busy();
-            self.process.load.begin_step();
+            self.process.commits.begin_step();
             if let Some(next) = self.unpack(command) {
                 return Some(next);
             }
@@ -479,6 +483,7 @@ impl WriterThread {
         match committed {
             Ok(proof) => {
                 self.process.load.commits_total.fetch_add(1, Relaxed);
+                self.process.commits.record_commit();
                 counters.frames_total.fetch_add(plan.stored_frames() as u64, Relaxed);
                 counters.commit_us.record(elapsed.as_micros() as u64);
                 self.deliver(plan, &proof);
@@ -487,6 +492,9 @@ impl WriterThread {
             Err(failure) => {
                 self.commit_delay.on_abort();
                 counters.failed_commits_total.fetch_add(1, Relaxed);
+                if matches!(failure, CommitFailure::NotStored(_)) {
+                    self.process.commits.record_failure();
+                }
                 self.deliver_uncommitted(plan, Some(&failure));
             }
         }
@@ -596,8 +604,9 @@ impl WriterThread {
         self.sink.claimed(state.id, token, mark);
     }
 
-    /// Applies the checkpoint policy after a transaction and updates the WAL metrics.
+    /// Applies the checkpoint policy after a transaction and updates the writer's health and the WAL metrics.
     fn maybe_checkpoint(&mut self) {
+        self.process.commits.set_blocked(self.store.is_in_doubt());
         if std::mem::take(&mut self.store.recovered) {
             self.checkpointer.request_reopen();
         }

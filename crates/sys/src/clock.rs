@@ -127,9 +127,14 @@ impl ClockStepDetector {
 /// Returns the CPU time that the calling thread has used. Makes a system call.
 #[must_use]
 pub fn thread_cpu_time() -> std::time::Duration {
+    read_cpu_clock(libc::CLOCK_THREAD_CPUTIME_ID)
+}
+
+/// Returns the time of a thread's CPU clock, or zero if that thread has exited.
+pub(crate) fn read_cpu_clock(clock: libc::clockid_t) -> std::time::Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for writes. It stays zero if the call fails.
-    unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
+    unsafe { libc::clock_gettime(clock, &raw mut time) };
     std::time::Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 

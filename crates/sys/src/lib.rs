@@ -17,6 +17,7 @@ mod backfills;
 mod backoff;
 mod cgroup;
 mod clock;
+mod commit_health;
 mod cores;
 mod disk;
 mod failpoints;
@@ -45,6 +46,7 @@ pub use backfills::BackfillRanges;
 pub use backoff::Backoff;
 pub use cgroup::{CgroupCpuQuota, CgroupMemoryLimit, cgroup_cpu_quota, cgroup_memory_limit};
 pub use clock::{clock_ahead_s, now_us, observe_clock, thread_cpu_time};
+pub use commit_health::{COMMIT_STALL_TIME, CommitFault, CommitHealth, WriterActivity, record_writer_io};
 pub use cores::{
     BackgroundNiceLevel, CpuAffinityOptions, CpuAssignmentError, PinnedThreadKind, PriorityBoost, ThreadCpuAssignment,
     allowed_cores, confine_current_thread, format_core_list, lower_thread_priority, parse_core_list,

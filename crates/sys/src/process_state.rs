@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 use std::sync::{Arc, PoisonError, RwLock};
 
-use crate::clock::now_us;
+use crate::commit_health::{CommitFault, CommitHealth};
 use crate::disk::DiskState;
 use crate::memory_budget::SharedMemoryBudget;
 use crate::node_status::NodeStatus;
@@ -20,6 +20,10 @@ pub struct ProcessState {
     pub node: Arc<Watched<NodeStatus>>,
     /// Load of the journal writer and the replay readers.
     pub load: JournalLoad,
+    /// Progress of the journal writer.
+    pub commits: CommitHealth,
+    /// Whether this node follows a group in which no leader has served for a long time.
+    pub is_leaderless: AtomicBool,
     /// Free space of the data root's file system.
     pub disk: DiskState,
     /// The memory budget and its use.
@@ -41,8 +45,6 @@ pub struct ProcessState {
 /// The load of the journal, by which publishers, replays and administrative operations are throttled.
 #[derive(Default)]
 pub struct JournalLoad {
-    /// Time at which the writer began its current step, in microseconds; 0 while it waits for work.
-    step_began_us: AtomicI64,
     /// Transactions committed.
     pub commits_total: AtomicU64,
     /// Bytes of rows currently queued for commit, across all streams.
@@ -54,26 +56,6 @@ pub struct JournalLoad {
     pub replay_waiting_requests: Arc<AtomicUsize>,
 }
 
-impl JournalLoad {
-    /// Records that the writer begins a commit or another step of its work.
-    pub fn begin_step(&self) {
-        self.step_began_us.store(now_us(), Relaxed);
-    }
-
-    /// Records that the writer waits for work.
-    pub fn set_idle(&self) {
-        self.step_began_us.store(0, Relaxed);
-    }
-
-    /// Whether the writer's step has taken so long that the disk or the replication log must be hanging.
-    #[must_use]
-    pub fn is_stalled(&self) -> bool {
-        const STALL_US: i64 = 5_000_000;
-        let began_us = self.step_began_us.load(Relaxed);
-        began_us != 0 && now_us() - began_us > STALL_US
-    }
-}
-
 impl ProcessState {
     /// Creates the state of a broker with `shards` shards and no streams.
     #[must_use]
@@ -81,6 +63,8 @@ impl ProcessState {
         Self {
             node: Arc::default(),
             load: JournalLoad::default(),
+            commits: CommitHealth::default(),
+            is_leaderless: AtomicBool::new(false),
             disk: DiskState::default(),
             memory: Arc::default(),
             upstreams: UpstreamLinks::default(),
@@ -90,6 +74,29 @@ impl ProcessState {
             metrics: BrokerTelemetry::new(shards),
             streams: RwLock::default(),
         }
+    }
+
+    /// The reason why this node commits no rows, as `/readyz` names it. The node's own disk comes first, because a node
+    /// with a bad disk also stops using the replication log.
+    #[must_use]
+    pub fn unready_reason(&self) -> Option<&'static str> {
+        match self.commits.fault() {
+            Some(CommitFault::Stalled) => Some("commit_stalled"),
+            _ if self.is_disk_full() => Some("disk_full"),
+            Some(CommitFault::Failing) => Some("commit_failing"),
+            Some(CommitFault::WaitingForLog) => Some("log_unavailable"),
+            None if self.node.get().is_log_unavailable => Some("log_unavailable"),
+            None if self.is_leaderless.load(Relaxed) && self.node.get().is_follower() => Some("leader_unavailable"),
+            None => None,
+        }
+    }
+
+    /// Whether the rows of every durable stream are refused for lack of space.
+    fn is_disk_full(&self) -> bool {
+        let accepts_rows =
+            |stream: &Arc<SharedStreamState>| stream.durable && !stream.status.get().is_refused_for_space;
+        self.disk.headroom_bytes.load(Relaxed) == 0
+            || (self.disk.is_refusing.load(Relaxed) && !self.streams().iter().any(accepts_rows))
     }
 
     /// Registers a stream that is now served.

@@ -454,11 +454,8 @@ impl HttpRequestDispatcher {
         let streams = self.process.streams();
         let fenced = streams.iter().filter(|stream| stream.status.get().is_fenced).count();
         let status = match readiness {
-            BrokerReadiness::Ready if self.settings.node.get().is_log_unavailable => {
-                return json(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"log_unavailable"}"#.to_owned());
-            }
-            BrokerReadiness::Ready if self.process.load.is_stalled() => {
-                return json(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"commit_stalled"}"#.to_owned());
+            BrokerReadiness::Ready if let Some(reason) = self.process.unready_reason() => {
+                return json(StatusCode::SERVICE_UNAVAILABLE, format!(r#"{{"status":"{reason}"}}"#));
             }
             BrokerReadiness::Ready if self.process.upstreams.is_cut_off() => {
                 return json(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"upstream_unavailable"}"#.to_owned());

@@ -14,6 +14,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use rusqlite::ffi;
+use streamcast_sys::record_writer_io;
 
 use super::checkpoint_buffer::FRAME_HEADER_BYTES;
 use super::shim::{DefaultVfsIoMethods, VfsFileShim};
@@ -99,6 +100,12 @@ unsafe fn on_open(file: *mut ffi::sqlite3_file, name: ffi::sqlite3_filename, fla
     }
 }
 
+/// Passes on the result of an I/O call, whose return shows that the disk does not hang.
+fn progressed(code: c_int) -> c_int {
+    record_writer_io();
+    code
+}
+
 /// An open WAL file together with its write buffer.
 struct BufferedWalFile<'a> {
     calls: &'static DefaultVfsIoMethods,
@@ -133,7 +140,7 @@ impl<'a> BufferedWalFile<'a> {
             return ffi::SQLITE_OK;
         }
         // SAFETY: the file is open, and `bytes` outlives the call.
-        unsafe { (self.calls.write)(self.file, bytes.as_ptr().cast(), bytes.len() as c_int, offset) }
+        progressed(unsafe { (self.calls.write)(self.file, bytes.as_ptr().cast(), bytes.len() as c_int, offset) })
     }
 
     fn write(&mut self, bytes: &[u8], offset: i64) -> c_int {
@@ -169,7 +176,7 @@ impl<'a> BufferedWalFile<'a> {
     /// Flushes the buffer and, if that succeeds, runs `action` on the underlying file.
     fn flush_then(&mut self, action: impl FnOnce(&DefaultVfsIoMethods, *mut ffi::sqlite3_file) -> c_int) -> c_int {
         match self.flush() {
-            ffi::SQLITE_OK => action(self.calls, self.file),
+            ffi::SQLITE_OK => progressed(action(self.calls, self.file)),
             code => code,
         }
     }
@@ -218,12 +225,13 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     // not set. The first sync is left to SQLite, because it also syncs the directory.
     if let Some(descriptor) = wal.buffer.descriptor.filter(|_| wal.buffer.was_synced) {
         // SAFETY: `fdatasync` takes no pointers, and the descriptor stays open until SQLite closes the file.
-        return if unsafe { libc::fdatasync(descriptor) } == 0 { ffi::SQLITE_OK } else { ffi::SQLITE_IOERR_FSYNC };
+        let is_synced = unsafe { libc::fdatasync(descriptor) } == 0;
+        return progressed(if is_synced { ffi::SQLITE_OK } else { ffi::SQLITE_IOERR_FSYNC });
     }
     // SAFETY: the file is an open WAL, and SQLite's arguments are forwarded unchanged.
     let code = unsafe { truncation_guard::sync_unchecked(file, flags) };
     wal.buffer.was_synced = code == ffi::SQLITE_OK;
-    code
+    progressed(code)
 }
 
 unsafe extern "C" fn file_size(file: *mut ffi::sqlite3_file, length: *mut i64) -> c_int {

@@ -112,6 +112,11 @@ impl JournalWriteConnection {
         (self.wal_pages.load(Relaxed), self.wal_page_bytes)
     }
 
+    /// Whether a failed commit is not voided yet, which blocks all others.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.in_doubt
+    }
+
     /// Reads the principal that owns a publisher id.
     pub(crate) fn read_owner(&self, stream: u32, publisher: &str) -> rusqlite::Result<Option<String>> {
         publisher_owners::read(&self.connection, stream, publisher)
