@@ -164,7 +164,7 @@ impl RunningBroker {
         };
         let streams = Arc::new(StreamManager::new(config.clone(), parts));
         let router = replication.as_ref().map(|node| {
-            let own = NodeRouter::new(node.state(), Arc::clone(&table), readers.handle(), writer.sender());
+            let own = NodeRouter::new(node.state(), Arc::clone(&table), readers.handle());
             placement::route_between_groups(config, Arc::new(own))
         });
         failures.report(&streams, &managed);
@@ -193,6 +193,7 @@ impl RunningBroker {
             inboxes: senders.clone(),
             max_inbox_bytes: config.memory.max_inbox_bytes(),
             process: Arc::clone(&process),
+            replication: replication.as_ref().map(ReplicationNode::state),
         });
         // Bind the socket before clients can connect, so that a command that follows them waits instead of failing.
         let admin_socket = AdminSocketPath::open(&root).and_then(|socket| Ok((socket.bind()?, socket)));

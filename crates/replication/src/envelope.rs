@@ -45,12 +45,13 @@ pub(crate) enum EnvelopeKind {
     Checkpoint = 6,
     CheckpointPart = 7,
     Floor = 8,
+    Offer = 9,
 }
 
 impl EnvelopeKind {
     fn from_tag(tag: u8) -> Option<Self> {
-        use EnvelopeKind::{Checkpoint, CheckpointPart, Claim, Floor, Gap, Heartbeat, Release, Transactions};
-        let kinds = [Transactions, Heartbeat, Claim, Release, Gap, Checkpoint, CheckpointPart, Floor];
+        use EnvelopeKind::{Checkpoint, CheckpointPart, Claim, Floor, Gap, Heartbeat, Offer, Release, Transactions};
+        let kinds = [Transactions, Heartbeat, Claim, Release, Gap, Checkpoint, CheckpointPart, Floor, Offer];
         kinds.into_iter().find(|kind| *kind as u8 == tag)
     }
 }

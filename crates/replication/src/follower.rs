@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 
 use crate::envelope::{CHECKSUM_KEY, EnvelopeKind, Header, LogTail, decompress, sha256};
 use crate::error::{ReplicationError, Result};
+use crate::fitness::Fitness;
 use crate::group::{Group, timeout};
 use crate::leader::Leader;
 use crate::record::{ClaimPayload, LogPosition, NodeIdentity, Record, RecordContent};
@@ -35,6 +36,9 @@ pub struct Follower {
     leader: Option<NodeIdentity>,
     /// Whether the last record is a release that lets this node claim.
     is_released: bool,
+    /// The leader's fitness, if the last slot is an offer.
+    offer: Option<Fitness>,
+    fitness: Fitness,
     /// Unverified slots that follow `tail`.
     buffered: VecDeque<Bytes>,
     read_ahead: u64,
@@ -82,6 +86,8 @@ impl Group {
             unfinished: None,
             leader: None,
             is_released: false,
+            offer: None,
+            fitness: Fitness::Healthy,
             buffered: VecDeque::new(),
             read_ahead: MAX_READ_AHEAD,
             known_slot: floor.map_or(0, |floor| floor.tail.position.slot),
@@ -143,17 +149,35 @@ impl Follower {
         self.group.pause().await;
     }
 
+    /// Sets this node's ability to commit, on which [`Self::may_claim`] depends. It is healthy at first.
+    pub fn set_fitness(&mut self, fitness: Fitness) {
+        self.fitness = fitness;
+    }
+
+    /// Whether the leader is less fit than this node, and has offered it the log.
+    #[must_use]
+    pub fn has_offer(&self) -> bool {
+        self.offer.is_some_and(|leader| leader < self.fitness)
+    }
+
     /// Whether the follower is at the end of the log and need not wait for a leader: there has been none, it is this
-    /// node, it has released the log to this node, or it has been silent for
-    /// [`claim_after`](crate::LogSettings::claim_after).
+    /// node, it has released or offered the log to this node, or it has been silent for
+    /// [`claim_after`](crate::LogSettings::claim_after). A broken node never claims.
     #[must_use]
     pub fn may_claim(&self) -> bool {
-        self.silence.as_ref().is_some_and(|silence| {
-            self.is_released
-                || self.leader.as_ref().is_some_and(|leader| leader.id == self.node.id)
-                || self.tail.epoch == 0
-                || silence.end - silence.start >= self.group.settings().claim_after
-        })
+        let Some(silence) = &self.silence else { return false };
+        let settings = self.group.settings();
+        // The delay lets a healthy node win the election.
+        let handicap = match self.fitness {
+            Fitness::Broken => return false,
+            Fitness::Full | Fitness::LowOnSpace => settings.heartbeat_interval / 2,
+            Fitness::Healthy => Duration::ZERO,
+        };
+        if self.tail.epoch == 0 || self.leader.as_ref().is_some_and(|leader| leader.id == self.node.id) {
+            return true;
+        }
+        let wait = if self.is_released || self.has_offer() { Duration::ZERO } else { settings.claim_after };
+        silence.end - silence.start >= wait + handicap
     }
 
     /// Claims the log if [`Self::may_claim`]. Every record returned so far must have been applied. Retries until the
@@ -325,6 +349,7 @@ impl Follower {
             self.group.key(header.key_id).await?;
         }
 
+        self.offer = None;
         // A claim discards the unfinished record of the previous leader.
         let earlier = self.unfinished.as_deref().filter(|_| is_transactions);
         if header.has_more {
@@ -345,6 +370,7 @@ impl Follower {
         match &content {
             RecordContent::Transactions(_) | RecordContent::Gap => self.last_change = self.position,
             RecordContent::Claim(node) => self.leader = Some(node.clone()),
+            RecordContent::Offer(fitness) => self.offer = Some(*fitness),
             _ => {}
         }
         Ok(Some(Record { position: self.position, epoch: header.epoch, time_ms: header.time_ms, content }))

@@ -164,7 +164,7 @@ impl Group {
         &self.inner.settings
     }
 
-    /// Time since the log last answered a follower's read or decided an append.
+    /// Time since the log last answered a read or decided an append.
     #[must_use]
     pub fn since_last_answer(&self) -> Duration {
         self.now().saturating_sub(Duration::from_micros(self.inner.last_answer_us.load(Relaxed)))
@@ -227,6 +227,38 @@ impl Group {
             log_bytes: tail.log_bytes,
             time_ms: self.environment().unix_ms(),
             nonce: random_bytes(self.environment()),
+        }
+    }
+
+    /// Whether no claim follows `tail`, after which its leader has begun no append before this call. Retries until the
+    /// store answers.
+    pub(crate) async fn is_unclaimed(&self, tail: &LogTail) -> bool {
+        let slots = &self.inner.slots;
+        let check = || async {
+            if slots.last_slot().await? == Some(tail.position.slot) {
+                return Ok(true);
+            }
+            Ok::<_, ReplicationError>(match slots.read(tail.next_slot()).await? {
+                Some(envelope) => Header::parse(&envelope, self.id()).is_ok_and(|header| header.epoch == tail.epoch),
+                // A store that forgets trimmed slots keeps all claims.
+                None => slots.forgets_trimmed_slots(),
+            })
+        };
+        let mut attempts = 1_u32;
+        loop {
+            let limit = self.settings().append_timeout * attempts.min(MAX_TIMEOUT_FACTOR);
+            match timeout(self.environment(), limit, check()).await {
+                Ok(is_unclaimed) => {
+                    self.record_answer();
+                    return is_unclaimed;
+                }
+                Err(error) if attempts.is_power_of_two() => {
+                    tracing::warn!(attempts, %error, "cannot read the replication log; retrying");
+                }
+                Err(_) => {}
+            }
+            attempts = attempts.saturating_add(1);
+            self.pause().await;
         }
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::checkpoint::CheckpointTicket;
 use crate::envelope::{CHECKSUM_KEY, EnvelopeKind, Header, LogTail, SealingKey, compress};
 use crate::error::{ReplicationError, Result};
+use crate::fitness::Fitness;
 use crate::group::{Group, timeout};
 use crate::record::{LogPosition, encode_list};
 
@@ -18,13 +19,23 @@ pub struct Leader {
     tail: LogTail,
     /// Position of the last record that changed the journal, or a later one.
     last_change: LogPosition,
-    last_append_at: Duration,
+    /// Time of the last append, or of the last heartbeat that wrote nothing.
+    last_contact_at: Duration,
+    /// The offer that no heartbeat has withdrawn.
+    offer: Option<Offer>,
     is_fenced: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Offer {
+    fitness: Fitness,
+    slot: u64,
+    written_at: Duration,
 }
 
 impl Leader {
     pub(crate) fn new(group: Group, tail: LogTail, last_change: LogPosition) -> Self {
-        Self { last_append_at: group.now(), group, tail, last_change, is_fenced: false }
+        Self { last_contact_at: group.now(), offer: None, group, tail, last_change, is_fenced: false }
     }
 
     /// Position of the last slot written.
@@ -71,19 +82,65 @@ impl Leader {
         }
     }
 
-    /// Appends a heartbeat. Success proves that no other node had claimed the log when the call began, so an answer
-    /// from the local journal to an earlier request is not stale.
+    /// Checks that no other node had claimed the log when this was called, so that an answer from the local journal to
+    /// an earlier request is not stale. The check only reads, and may run concurrently with later appends. It retries
+    /// until the store answers.
     ///
     /// # Errors
     /// [`ReplicationError::Fenced`].
-    pub async fn barrier(&mut self) -> Result<LogPosition> {
-        self.write_control(EnvelopeKind::Heartbeat, &[]).await
+    pub fn barrier(&self) -> impl Future<Output = Result<()>> + Send + use<> {
+        let group = self.group.clone();
+        let tail = self.tail;
+        let is_fenced = self.is_fenced;
+        async move {
+            if is_fenced || !group.is_unclaimed(&tail).await {
+                return Err(ReplicationError::Fenced { epoch: tail.epoch, slot: tail.next_slot() });
+            }
+            Ok(())
+        }
     }
 
-    /// Time until the caller must append something, such as a [barrier](Self::barrier), to keep followers from claiming.
+    /// Tells the followers that this leader is alive and has `fitness`.
+    ///
+    /// A leader that is not healthy offers the log, and keeps it until another node claims it. A broken one then falls
+    /// silent, and only checks whether it still leads.
+    ///
+    /// # Errors
+    /// [`ReplicationError::Fenced`].
+    pub async fn heartbeat(&mut self, fitness: Fitness) -> Result<()> {
+        if fitness == Fitness::Healthy {
+            self.write_control(EnvelopeKind::Heartbeat, &[]).await?;
+            self.offer = None;
+        } else if fitness == Fitness::Broken && self.has_fallen_silent() {
+            self.barrier().await?;
+            self.last_contact_at = self.group.now();
+        } else {
+            let slot = self.write_control(EnvelopeKind::Offer, &[fitness as u8]).await?.slot;
+            self.offer = Some(Offer { fitness, slot, written_at: self.last_contact_at });
+        }
+        Ok(())
+    }
+
+    /// Time until the caller must call [`Self::heartbeat`] with `fitness`.
     #[must_use]
-    pub fn heartbeat_due_in(&self) -> Duration {
-        self.last_append_at.saturating_add(self.group.settings().heartbeat_interval).saturating_sub(self.group.now())
+    pub fn heartbeat_due_in(&self, fitness: Fitness) -> Duration {
+        let settings = self.group.settings();
+        let interval = settings.heartbeat_interval;
+        let due_at = match self.offer {
+            None if fitness == Fitness::Healthy => self.last_contact_at + interval,
+            Some(_) if fitness == Fitness::Broken && self.has_fallen_silent() => self.last_contact_at + interval,
+            // A follower needs several requests to accept an offer, and the next one takes the slot that it claims.
+            Some(offer) if offer.fitness == fitness => {
+                offer.written_at + (settings.claim_after / 2).clamp(interval, 2 * interval)
+            }
+            _ => Duration::ZERO,
+        };
+        due_at.saturating_sub(self.group.now())
+    }
+
+    /// Whether the last slot is the offer of a broken leader.
+    fn has_fallen_silent(&self) -> bool {
+        self.offer.is_some_and(|offer| offer.fitness == Fitness::Broken && offer.slot == self.tail.position.slot)
     }
 
     /// Records that the journal has changes that the log lacks. Follow it with a checkpoint.
@@ -150,7 +207,7 @@ impl Leader {
         }
         self.tail = self.group.write_slot(header, key, payload).await.ok_or(fenced)?;
         self.is_fenced = false;
-        self.last_append_at = self.group.now();
+        self.last_contact_at = self.group.now();
         Ok(self.tail.position)
     }
 }

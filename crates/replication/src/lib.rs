@@ -9,6 +9,7 @@
 //! | Create or open a group | [`Group::open`], [`check_conditional_writes`] |
 //! | Read the log and claim it | [`Group::follow`], [`Follower`] |
 //! | Append | [`Leader`] |
+//! | Give way to a healthier node | [`Fitness`], [`Leader::heartbeat`], [`Follower::set_fitness`] |
 //! | Bound the log | [`Leader::begin_checkpoint`], [`Group::commit_checkpoint`], [`Group::trim`] |
 //! | Run on other stores and clocks | [`Group::open_with`], [`SlotStore`], [`ObjectStore`], [`Environment`] |
 //!
@@ -50,6 +51,7 @@ mod checkpoint;
 mod envelope;
 mod environment;
 mod error;
+mod fitness;
 mod follower;
 mod group;
 mod keys;
@@ -63,6 +65,7 @@ mod store;
 pub use checkpoint::{Checkpoint, CheckpointTicket, UploadedCheckpoint};
 pub use environment::Environment;
 pub use error::ReplicationError;
+pub use fitness::Fitness;
 pub use follower::{ClaimOutcome, Follower};
 pub use group::Group;
 pub use leader::Leader;

@@ -3,6 +3,7 @@
 use bytes::{BufMut as _, Bytes};
 
 use crate::envelope::{Defect, EnvelopeKind, FieldReader, put_bytes};
+use crate::fitness::Fitness;
 
 /// A slot and its digest. Each slot includes the previous digest, so a position identifies the whole log up to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -45,8 +46,10 @@ pub struct Record {
 pub enum RecordContent {
     /// The transaction bodies of one append, in order.
     Transactions(Vec<Bytes>),
-    /// A heartbeat or barrier.
+    /// The heartbeat of a healthy leader.
     Heartbeat,
+    /// The heartbeat of a leader with this fitness. Until the next record, a fitter node may claim without waiting.
+    Offer(Fitness),
     /// The node became the leader.
     Claim(NodeIdentity),
     /// The leader stepped down.
@@ -73,6 +76,10 @@ impl RecordContent {
                 Self::Transactions(bodies)
             }
             EnvelopeKind::Heartbeat => Self::Heartbeat,
+            EnvelopeKind::Offer => {
+                let [tag] = fields.array()?;
+                Self::Offer(Fitness::from_tag(tag).ok_or("unknown fitness")?)
+            }
             EnvelopeKind::Claim => Self::Claim(ClaimPayload::read(&mut fields)?.node),
             EnvelopeKind::Release if fields.is_empty() => Self::Release { successor: None },
             EnvelopeKind::Release => Self::Release { successor: Some(fields.string()?) },

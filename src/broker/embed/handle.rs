@@ -22,6 +22,7 @@ use tokio::task::JoinHandle;
 
 use super::error::StreamError;
 use super::stream::StreamHandle;
+use crate::broker::replication::ReplicationState;
 
 /// Maximum wait for a stream that is paused, for example by a migration.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,6 +56,7 @@ pub(crate) struct BrokerLink {
     pub inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
     pub max_inbox_bytes: u64,
     pub process: Arc<ProcessState>,
+    pub replication: Option<Arc<ReplicationState>>,
 }
 
 /// A task on the broker's runtime, which is aborted when this is dropped.
@@ -259,10 +261,17 @@ impl BrokerHandle {
     ///
     /// # Errors
     /// [`StreamError::Query`], also without the `sql` feature, or [`StreamError::Serde`] if a row does not fit `T`.
+    /// [`StreamError::Unavailable`] if a replicated broker cannot confirm that it still leads.
     pub async fn query<T: DeserializeOwned>(&self, sql: &str) -> Result<Vec<T>, StreamError> {
         self.0.check_running()?;
         let request = SqlRequest { sql: sql.to_owned(), format: Some("ndjson".to_owned()), ..SqlRequest::default() };
+        let replication = self.0.replication.clone();
         let collect = |services: Arc<BrokerServices>| async move {
+            if let Some(replication) = replication
+                && !replication.confirm_leadership().await
+            {
+                return Err(StreamError::Unavailable("this node may no longer lead its replication group".to_owned()));
+            }
             let service = services.sql.as_ref().ok_or_else(SqlError::not_built)?;
             let (mut output, mut text) = (service.execute(request, "", Arc::new(|_| true)).await?, Vec::new());
             while let Some(chunk) = output.chunks.try_next().await? {

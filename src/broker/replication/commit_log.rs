@@ -18,14 +18,16 @@ impl SyncCommitLog {
         let (reply, result) = mpsc::sync_channel(1);
         // The channel has room for a request of each sender, so this fails only if the leader task has ended.
         self.requests.try_send(LeaderRequest::Append { body, reply }).map_err(|_| CommitLogError::Fenced)?;
-        loop {
-            match result.recv_timeout(POLL_INTERVAL) {
-                Ok(position) => return Ok(LogPosition { slot: position.slot, digest: position.digest }),
-                Err(mpsc::RecvTimeoutError::Disconnected) => return Err(CommitLogError::Fenced),
-                Err(mpsc::RecvTimeoutError::Timeout) if give_up() => return Err(CommitLogError::Abandoned),
-                Err(mpsc::RecvTimeoutError::Timeout) => {}
+        self.state.process.commits.while_waiting_for_log(|| {
+            loop {
+                match result.recv_timeout(POLL_INTERVAL) {
+                    Ok(position) => return Ok(LogPosition { slot: position.slot, digest: position.digest }),
+                    Err(mpsc::RecvTimeoutError::Disconnected) => return Err(CommitLogError::Fenced),
+                    Err(mpsc::RecvTimeoutError::Timeout) if give_up() => return Err(CommitLogError::Abandoned),
+                    Err(mpsc::RecvTimeoutError::Timeout) => {}
+                }
             }
-        }
+        })
     }
 }
 

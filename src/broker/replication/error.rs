@@ -46,6 +46,10 @@ pub enum NodeError {
         /// Underlying I/O error.
         source: std::io::Error,
     },
+    /// The journal could not store a transaction that the log has.
+    #[error("cannot store a transaction of the replication log: {0}")]
+    #[diagnostic(code(replication_storage_failed), help("Check the free space and health of the disk."))]
+    StorageFailed(String),
     /// Replication has ended, or could not begin.
     #[error("replication failed: {0}")]
     #[diagnostic(code(replication_failed), help("Find the cause in the log, then restart the broker."))]
@@ -55,7 +59,7 @@ pub enum NodeError {
 impl NodeError {
     /// Whether the node can follow its group after restarting the broker.
     pub(crate) fn allows_rejoin(&self) -> bool {
-        let Self::Log(error) = self else { return false };
+        let Self::Log(error) = self else { return matches!(self, Self::StorageFailed(_)) };
         error.is_transient() || matches!(error, ReplicationError::Fenced { .. } | ReplicationError::Outrun { .. })
     }
 }

@@ -1,5 +1,5 @@
-//! The threads of a serving follower: one applies the log and claims it when the leader is silent, the other starts
-//! replicas and evicts published rows.
+//! The threads of a serving follower: one applies the log and claims it when the leader is silent or gives way, the
+//! other starts replicas and evicts published rows.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use streamcast_lake::GroupMembership;
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_replication::{ClaimOutcome, Follower, Record, RecordContent};
 use streamcast_session::load_end_offset;
-use streamcast_streams::StreamManager;
+use streamcast_streams::{ServiceError, StreamManager};
 use streamcast_sys::{failpoint, now_us};
 use tokio::runtime::Handle;
 
@@ -80,6 +80,10 @@ impl LogApplier {
         match self.follow(follower) {
             Ok(event) => self.state.lock().event = event,
             Err(BrokerError::Replication(error)) => self.state.fail(error),
+            // A restart applies the records again, and fails if the error lasts.
+            Err(BrokerError::Streams(ServiceError::Journal(error))) => {
+                self.state.fail(NodeError::StorageFailed(error.coded().to_string()));
+            }
             Err(error) => self.state.fail(NodeError::Failed(error.coded().to_string())),
         }
     }
@@ -117,18 +121,28 @@ impl LogApplier {
             if is_more {
                 continue;
             }
+            follower.set_fitness(self.state.fitness());
             if !follower.may_claim() {
                 self.runtime.block_on(follower.wait());
                 continue;
             }
-            self.state.set_leader(None);
+            // A leader that offers the log still serves the connections that are forwarded to it.
+            let is_offered = follower.has_offer();
+            if !is_offered {
+                self.state.set_leader(None);
+            }
             match self.state.block_on_until_ended(&self.runtime, follower.claim()).transpose()? {
-                Some(ClaimOutcome::Won(leader)) => return Ok(Some(NodeEvent::Elected(Box::new(leader)))),
+                Some(ClaimOutcome::Won(leader)) => {
+                    self.state.set_leader(None);
+                    return Ok(Some(NodeEvent::Elected(Box::new(leader))));
+                }
                 Some(ClaimOutcome::Lost(lost)) => follower = lost,
                 None => return Ok(None),
             }
             // The slot may have gone to the same leader.
-            self.state.set_leader(follower.leader());
+            if !is_offered {
+                self.state.set_leader(follower.leader());
+            }
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use streamcast_config::ReplicationMode;
 use streamcast_journal::body_sequence;
-use streamcast_replication::{CheckpointTicket, Group, Leader, LogPosition, ReplicationError};
+use streamcast_replication::{CheckpointTicket, Leader, LogPosition, ReplicationError};
 use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::sync::oneshot;
 
@@ -15,12 +15,6 @@ use super::state::{POLL_INTERVAL, ReplicationState};
 /// Interval at which queued transactions are sent in async mode.
 const SEND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time without an answer from the log after which the node reports that it is not ready.
-const UNAVAILABLE_AFTER: Duration = Duration::from_secs(10);
-
-/// Interval at which the metrics are updated.
-const MONITOR_INTERVAL: Duration = Duration::from_millis(100);
-
 /// Capacity of the request channel. The writer, the checkpointer and the shutdown each wait for their reply.
 pub(super) const MAX_REQUESTS: usize = 4;
 
@@ -28,7 +22,7 @@ pub(super) type RequestSender = Sender<LeaderRequest>;
 
 /// Work for the leader task. A reply channel is closed if the node no longer leads.
 pub(super) enum LeaderRequest {
-    /// Appends a transaction, or a heartbeat as a barrier.
+    /// Appends a transaction, or without one waits for a barrier.
     Append { body: Option<Vec<u8>>, reply: mpsc::SyncSender<LogPosition> },
     /// Begins a checkpoint if one is due or a gap needs repair.
     BeginCheckpoint(oneshot::Sender<Result<Option<BegunCheckpoint>, ReplicationError>>),
@@ -48,6 +42,8 @@ pub(super) struct BegunCheckpoint {
 pub(super) struct LeaderTask {
     pub leader: Leader,
     pub state: Arc<ReplicationState>,
+    /// Readers that wait for a barrier. Each is answered only if this node still leads.
+    pub barriers: Receiver<oneshot::Sender<()>>,
 }
 
 impl LeaderTask {
@@ -73,7 +69,7 @@ impl LeaderTask {
                 self.send_queue().await?;
                 let position = match body {
                     Some(body) => self.append(std::slice::from_ref(body), Instant::now()).await?,
-                    None => self.leader.barrier().await?,
+                    None => self.leader.barrier().await.map(|()| self.leader.position())?,
                 };
                 // The writer is gone if it gave up during a shutdown.
                 let _ = reply.send(position);
@@ -85,10 +81,23 @@ impl LeaderTask {
             if is_checkpoint_due && !was_checkpoint_due {
                 state.news.notify();
             }
-            let due_in =
-                if pending.is_some() { POLL_INTERVAL } else { SEND_INTERVAL }.min(self.leader.heartbeat_due_in());
+            // Checked on every pass, so that a flood of barriers, which write nothing, cannot displace the heartbeats.
+            let fitness = state.fitness();
+            if self.leader.heartbeat_due_in(fitness).is_zero() {
+                self.send_queue().await?;
+            }
+            if self.leader.heartbeat_due_in(fitness).is_zero() {
+                self.leader.heartbeat(fitness).await?;
+                state.process.metrics.replication.position.store(self.leader.position().slot, Relaxed);
+            }
+            let max_wait = if pending.is_some() { POLL_INTERVAL } else { SEND_INTERVAL };
+            let due_in = max_wait.min(self.leader.heartbeat_due_in(fitness));
             let request = tokio::select! {
                 request = requests.recv() => Some(request),
+                Some(reply) = self.barriers.recv() => {
+                    self.spawn_barrier(reply);
+                    continue;
+                }
                 () = state.send_now.notified() => None,
                 () = tokio::time::sleep(due_in) => None,
             };
@@ -100,14 +109,26 @@ impl LeaderTask {
                 },
                 Some(Some(LeaderRequest::Release(reply))) => return self.release(&reply).await,
                 Some(None) => return Ok(()),
-                None => {
-                    self.send_queue().await?;
-                    if self.leader.heartbeat_due_in().is_zero() {
-                        self.leader.barrier().await?;
-                    }
-                }
+                None => self.send_queue().await?,
             }
         }
+    }
+
+    /// Runs a reader's barrier beside the appends, so that reads do not delay commits.
+    fn spawn_barrier(&self, mut reply: oneshot::Sender<()>) {
+        let barrier = self.leader.barrier();
+        let state = Arc::clone(&self.state);
+        tokio::spawn(async move {
+            let outcome = tokio::select! {
+                outcome = barrier => outcome,
+                () = reply.closed() => return,
+            };
+            match outcome {
+                // The reader may have left meanwhile.
+                Ok(()) => reply.send(()).unwrap_or_default(),
+                Err(error) => state.fail(error.into()),
+            }
+        });
     }
 
     /// Whether transactions must wait for a checkpoint, because a full etcd needs an operator.
@@ -171,30 +192,5 @@ impl LeaderTask {
             let _ = reply.send(position);
         }
         Ok(())
-    }
-}
-
-/// Updates the lag metrics and the readiness, also while an append hangs.
-pub(super) async fn monitor(group: Group, state: Arc<ReplicationState>) {
-    let (counters, mut was_silent) = (&state.process.metrics.replication, false);
-    loop {
-        tokio::time::sleep(MONITOR_INTERVAL).await;
-        let is_silent = group.since_last_answer() >= UNAVAILABLE_AFTER;
-        match (std::mem::replace(&mut was_silent, is_silent), is_silent) {
-            (false, true) => tracing::error!(url = state.config.url, "the replication log does not respond; retrying"),
-            (true, false) => tracing::info!(url = state.config.url, "the replication log responds again"),
-            _ => {}
-        }
-        let progress = state.lock();
-        if progress.has_ended {
-            return;
-        }
-        let oldest = [progress.queued_since, progress.sending_since, progress.gap_since, progress.current_at]
-            .into_iter()
-            .flatten()
-            .min();
-        counters.lag_us.store(oldest.map_or(0, |since| since.elapsed().as_micros() as u64), Relaxed);
-        counters.queued_bytes.store(progress.queued_bytes, Relaxed);
-        state.set_unavailable(is_silent && !state.is_async());
     }
 }

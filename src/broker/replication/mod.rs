@@ -3,15 +3,17 @@
 //! [`startup`] brings the journal to the end of the log, and claims it unless another node leads. A [`follower`] applies
 //! the log until it wins a claim, and [`router`] sends to the leader what it cannot serve. A [`leader`] appends the
 //! journal's transactions, [`announcer`] adds the state of the tables, and [`checkpointer`] keeps the log short. A leader
-//! becomes a follower by restarting the broker.
+//! becomes a follower by restarting the broker. The [`monitor`] judges the node's [`fitness`] to lead.
 
 mod announcer;
 mod checkpointer;
 mod commit_log;
 mod error;
+mod fitness;
 mod follower;
 mod identity;
 mod leader;
+mod monitor;
 mod node;
 mod router;
 mod startup;

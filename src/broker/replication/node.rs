@@ -4,14 +4,17 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use streamcast_journal::{CommitLog, Journal, JournalAccess, JournalHalt, ReplicationMonitor};
 use streamcast_lake::{GroupMembership, TableMaintenanceService};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_replication::{Follower, Group, Leader, LogPosition};
 use streamcast_streams::StreamManager;
-use streamcast_sys::{BackgroundNiceLevel, NodeRole, ThreadCpuAssignment, failpoint, try_pin_current_thread};
+use streamcast_sys::{
+    BackgroundNiceLevel, DiskSpace, NodeRole, ThreadCpuAssignment, failpoint, release_disk_reserve,
+    try_pin_current_thread,
+};
 use tokio::runtime::Runtime;
 
 use super::announcer::TableAnnouncer;
@@ -19,7 +22,8 @@ use super::checkpointer::Checkpointer;
 use super::commit_log::{AsyncCommitLog, SyncCommitLog};
 use super::error::NodeError;
 use super::follower::{LogApplier, ReplicaMaintainer};
-use super::leader::{LeaderRequest, LeaderTask, MAX_REQUESTS, RequestSender, monitor};
+use super::leader::{LeaderRequest, LeaderTask, MAX_REQUESTS, RequestSender};
+use super::monitor::monitor;
 use super::state::{POLL_INTERVAL, ReplicationState};
 use crate::broker::error::BrokerError;
 use crate::broker::server::enter_background;
@@ -29,6 +33,12 @@ const SHUTDOWN_WAIT: Duration = Duration::from_secs(3);
 
 /// Time without an answer from the log after which a start fails.
 const STARTUP_SILENCE_LIMIT: Duration = Duration::from_secs(30);
+
+/// Minimum pause between a storage failure and the restart, in which the writer finds out whether the failure lasts.
+const STORAGE_RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Free space that a restart needs on a full disk.
+const RESTART_BYTES: u64 = 2 << 20;
 
 /// A change of role that the broker must carry out.
 #[derive(Debug)]
@@ -55,6 +65,8 @@ pub(crate) struct ReplicationNode {
     journal: ReplicationMonitor,
     streams: Arc<OnceLock<Weak<StreamManager>>>,
     threads: Vec<JoinHandle<()>>,
+    /// The failure after which this node rejoins its group, and its time.
+    rejoining: Option<(NodeError, Instant)>,
     /// Dropped after the threads have been joined.
     runtime: Runtime,
 }
@@ -68,7 +80,7 @@ impl ReplicationNode {
         journal: &Journal,
         plan: &ThreadCpuAssignment,
     ) -> Self {
-        runtime.spawn(monitor(group.clone(), Arc::clone(&state)));
+        runtime.spawn(monitor(group.clone(), Arc::clone(&state), journal.root().to_owned()));
         Self {
             root: journal.root().to_owned(),
             group,
@@ -80,6 +92,7 @@ impl ReplicationNode {
             journal: journal.replication_monitor(),
             streams: Arc::default(),
             threads: Vec::new(),
+            rejoining: None,
             runtime,
         }
     }
@@ -116,7 +129,9 @@ impl ReplicationNode {
         drop(progress);
         let (requests, receiver) = tokio::sync::mpsc::channel(MAX_REQUESTS);
         self.requests = Some(requests.clone());
-        let task = LeaderTask { leader, state: Arc::clone(&state) };
+        let (barrier_sender, barriers) = tokio::sync::mpsc::channel(1);
+        state.barriers.get_or_init(|| barrier_sender);
+        let task = LeaderTask { leader, state: Arc::clone(&state), barriers };
         let panic_guard = state.process.panic_monitor.guard("the replication leader");
         self.runtime.spawn(async move {
             let _vital = panic_guard;
@@ -253,21 +268,42 @@ impl ReplicationNode {
     }
 
     /// Takes the change of role that is due, if any.
-    pub(crate) fn take_event(&self) -> Option<NodeEvent> {
-        match self.journal.halted() {
-            Some(JournalHalt::CommitFailed(reason)) => self.state.fail(NodeError::Failed(reason)),
-            Some(_) => self.state.fail(NodeError::Failed("the journal lost its log".to_owned())),
-            None => {}
-        }
-        let mut progress = self.state.lock();
-        match progress.failure.take() {
-            Some(error) if self.state.may_follow && error.allows_rejoin() => {
-                tracing::warn!(error = %error.coded(), "restarting as a follower");
-                Some(NodeEvent::Restart)
+    pub(crate) fn take_event(&mut self) -> Option<NodeEvent> {
+        if self.rejoining.is_none() {
+            match self.journal.halted() {
+                Some(JournalHalt::CommitFailed(reason)) => self.state.fail(NodeError::StorageFailed(reason)),
+                Some(_) => self.state.fail(NodeError::Failed("the journal lost its log".to_owned())),
+                None => {}
             }
-            Some(error) => Some(NodeEvent::Failed(error)),
-            None => progress.event.take(),
+            let mut progress = self.state.lock();
+            let Some(error) = progress.failure.take() else { return progress.event.take() };
+            drop(progress);
+            if !self.state.may_follow || !error.allows_rejoin() {
+                return Some(NodeEvent::Failed(error));
+            }
+            tracing::warn!(error = %error.coded(), "restarting as a follower once the disk allows it");
+            self.rejoining = Some((error, Instant::now()));
         }
+        let (error, failed_at) = self.rejoining.as_ref()?;
+        self.can_restart(error, *failed_at).then_some(NodeEvent::Restart)
+    }
+
+    /// Whether the disk would allow a restart. Until it does, the node claims nothing and `/readyz` gives the reason.
+    fn can_restart(&self, error: &NodeError, failed_at: Instant) -> bool {
+        let process = &self.state.process;
+        if process.commits.fault().is_some() {
+            return false;
+        }
+        let is_full = process.disk.headroom_bytes.load(Relaxed) == 0;
+        if matches!(error, NodeError::StorageFailed(_)) {
+            return !is_full && failed_at.elapsed() >= STORAGE_RETRY_PAUSE;
+        }
+        if !is_full {
+            return true;
+        }
+        // The restart frees space, because a follower deletes the files that it had as a leader.
+        release_disk_reserve(&self.root);
+        DiskSpace::measure(&self.root).is_ok_and(|space| space.free_bytes >= RESTART_BYTES)
     }
 
     /// Keeps an unreachable log from blocking the shutdown, and a follower from claiming it.

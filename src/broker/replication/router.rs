@@ -1,17 +1,17 @@
 //! Decides which requests a follower serves itself: subscriptions whose rows are in its journal.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use streamcast_api::{RequestRouter, Route, RoutedRequest};
-use streamcast_journal::{AdminJob, JobSender, ReaderPoolHandle, WriterJob};
+use streamcast_journal::ReaderPoolHandle;
 use streamcast_proto::{
     OffsetQueryParam, ReplayDecision, ReplayStartPosition, ReplayStartRequest, RequestTarget, is_internal_stream,
 };
 use streamcast_session::{SharedServedStreams, load_end_offset};
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::state::ReplicationState;
@@ -27,9 +27,6 @@ pub(crate) struct NodeRouter {
     state: Arc<ReplicationState>,
     table: Arc<SharedServedStreams>,
     readers: ReaderPoolHandle,
-    jobs: JobSender,
-    /// Start of the last successful leadership check. Locked during a check, so that waiting requests share the next.
-    confirmed_at: Mutex<Option<Instant>>,
 }
 
 impl RequestRouter for NodeRouter {
@@ -38,16 +35,8 @@ impl RequestRouter for NodeRouter {
     }
 
     fn confirm_leadership(&self) -> BoxFuture<'_, bool> {
-        async move {
-            // A follower refuses only requests that any node would.
-            self.state.is_async()
-                || self.state.node().is_follower()
-                || tokio::select! {
-                    is_leader = self.check_leadership() => is_leader,
-                    () = self.state.log_unavailable() => false,
-                }
-        }
-        .boxed()
+        // A follower refuses only requests that any node would.
+        async move { self.state.node().is_follower() || self.state.confirm_leadership().await }.boxed()
     }
 }
 
@@ -56,22 +45,8 @@ impl NodeRouter {
         state: Arc<ReplicationState>,
         table: Arc<SharedServedStreams>,
         readers: ReaderPoolHandle,
-        jobs: JobSender,
     ) -> Self {
-        Self { state, table, readers, jobs, confirmed_at: Mutex::default() }
-    }
-
-    async fn check_leadership(&self) -> bool {
-        let requested_at = Some(Instant::now());
-        let mut confirmed_at = self.confirmed_at.lock().await;
-        if *confirmed_at > requested_at {
-            return true;
-        }
-        let (started_at, (reply, result)) = (Instant::now(), oneshot::channel());
-        let check = AdminJob::task(move |writer| drop(reply.send(writer.confirm_leadership())));
-        let is_leader = self.jobs.send(WriterJob::Admin(check)).is_ok() && matches!(result.await, Ok(Ok(())));
-        *confirmed_at = is_leader.then_some(started_at);
-        is_leader
+        Self { state, table, readers }
     }
 
     async fn decide(&self, request: RoutedRequest<'_>) -> Route {

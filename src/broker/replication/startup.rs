@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamcast_config::{BrokerConfig, ReplicationConfig, ReplicationMode};
+use streamcast_config::{BrokerConfig, DiskConfig, ReplicationConfig, ReplicationMode};
 use streamcast_journal::{Journal, JournalAccess as _, JournalSettings, open_journal};
 use streamcast_lake::{GroupMembership, MetadataStore, TableLocations as _, root_identity};
 use streamcast_proto::DiagnosticDisplayExt as _;
@@ -20,6 +20,7 @@ use tokio::runtime::Runtime;
 
 use super::checkpointer::CHECKPOINT_FILE;
 use super::error::NodeError;
+use super::fitness;
 use super::follower::UnappliedRecords;
 use super::identity::{self, AdvertisedUrls};
 use super::node::ReplicationNode;
@@ -94,6 +95,7 @@ pub(crate) fn open_replicated_journal(
         group: &group,
         membership,
         urls: options.urls,
+        disk: config.disk,
         may_follow,
         claims_from: Instant::now() + delay,
     };
@@ -161,6 +163,7 @@ struct Candidate<'a> {
     group: &'a Group,
     membership: GroupMembership,
     urls: AdvertisedUrls,
+    disk: DiskConfig,
     may_follow: bool,
     claims_from: Instant,
 }
@@ -266,6 +269,7 @@ impl Candidate<'_> {
                 tracing::info!(leader = identity::name_of(leader), epoch = follower.epoch(), "following the leader");
                 return Ok(StartupRole::Follower(follower));
             }
+            follower.set_fitness(fitness::of_disk(journal.root(), self.disk));
             if !follower.may_claim() || Instant::now() < self.claims_from {
                 if let Some(leader) = other.map(identity::name_of)
                     && std::mem::replace(&mut read.reported_epoch, follower.epoch()) != follower.epoch()

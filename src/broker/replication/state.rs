@@ -10,15 +10,16 @@ use futures_util::future::BoxFuture;
 use streamcast_api::Upstream;
 use streamcast_config::{ReplicationConfig, ReplicationMode};
 use streamcast_lake::ReplicationBarrier;
-use streamcast_replication::NodeIdentity;
+use streamcast_replication::{Fitness, NodeIdentity};
 use streamcast_session::SessionInboxMessage;
 use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_streams::ReplicationProgress;
 use streamcast_sys::{ChangeSignal, NodeRole, NodeStatus, ProcessState, Watched};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::error::NodeError;
+use super::fitness;
 use super::identity::{self, AdvertisedUrls};
 use super::node::NodeEvent;
 use crate::broker::node_admin::ReplicationStatus;
@@ -43,8 +44,12 @@ pub(crate) struct ReplicationState {
     heartbeat_interval: Duration,
     /// The inboxes of the shards, once they exist.
     pub(super) inboxes: OnceLock<Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>>,
-    /// Makes the leader task send the queue at once.
+    /// Makes the leader task send the queue, and report a change of fitness, at once.
     pub(super) send_now: Notify,
+    /// Asks the leader task for a barrier, once this node has claimed the log.
+    pub(super) barriers: OnceLock<mpsc::Sender<oneshot::Sender<()>>>,
+    /// Start of the last successful barrier of a reader. Locked during one, so that waiting readers share the next.
+    confirmed_at: tokio::sync::Mutex<Option<Instant>>,
     progress: Mutex<Progress>,
 }
 
@@ -82,6 +87,8 @@ pub(super) struct Progress {
     /// Reason why this node no longer leads or follows, until the broker takes it.
     pub failure: Option<NodeError>,
     pub has_ended: bool,
+    /// Whether the monitor finds that the disk hangs.
+    pub is_hung: bool,
     /// The change of role that is due, until the broker takes it.
     pub event: Option<NodeEvent>,
     pub has_claimed: bool,
@@ -156,6 +163,8 @@ impl ReplicationState {
             heartbeat_interval,
             inboxes: OnceLock::new(),
             send_now: Notify::new(),
+            barriers: OnceLock::new(),
+            confirmed_at: tokio::sync::Mutex::default(),
             progress: Mutex::default(),
         }
     }
@@ -173,9 +182,40 @@ impl ReplicationState {
         self.news.notify();
     }
 
-    /// Waits until commits cannot succeed.
-    pub(super) async fn log_unavailable(&self) {
-        self.node.wait_for(|status| status.is_log_unavailable).await;
+    /// The node's ability to commit. An asynchronous leader counts as healthy, because no node follows it.
+    pub(super) fn fitness(&self) -> Fitness {
+        if self.is_async() {
+            return Fitness::Healthy;
+        }
+        let progress = self.lock();
+        if progress.has_ended { Fitness::Broken } else { fitness::of_process(&self.process, progress.is_hung) }
+    }
+
+    /// Returns whether this node still led its group at some time after the call, so that it has every row that was
+    /// acknowledged before. Does not wait for the journal writer.
+    pub(crate) async fn confirm_leadership(&self) -> bool {
+        if self.is_async() {
+            return true;
+        }
+        tokio::select! {
+            biased;
+            () = self.node.wait_for(|status| status.is_log_unavailable) => false,
+            is_leader = self.shared_barrier() => is_leader,
+        }
+    }
+
+    async fn shared_barrier(&self) -> bool {
+        let requested_at = Some(Instant::now());
+        let mut confirmed_at = self.confirmed_at.lock().await;
+        if *confirmed_at > requested_at {
+            return true;
+        }
+        let Some(barriers) = self.barriers.get() else { return false };
+        let started_at = Instant::now();
+        let (reply, confirmed) = oneshot::channel();
+        let is_leader = barriers.send(reply).await.is_ok() && confirmed.await.is_ok();
+        *confirmed_at = is_leader.then_some(started_at);
+        is_leader
     }
 
     /// Makes the node's threads and tasks stop.
@@ -283,6 +323,7 @@ impl ReplicationState {
         }
         self.set_unavailable(true);
         self.news.notify();
+        self.send_now.notify_one();
     }
 
     pub(crate) fn status(&self) -> ReplicationStatus {

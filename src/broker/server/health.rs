@@ -44,7 +44,7 @@ impl RunningBroker {
         let interval = if self.replication.is_some() { ROLE_CHECK_INTERVAL } else { HEALTH_CHECK_INTERVAL };
         let mut checked_at = None::<Instant>;
         while self.failed_component().is_none() {
-            match self.replication.as_ref().and_then(ReplicationNode::take_event) {
+            match self.replication.as_mut().and_then(ReplicationNode::take_event) {
                 Some(NodeEvent::Elected(leader)) => {
                     if let Err(error) = self.promote(*leader) {
                         tracing::error!(error = %error.coded(), "cannot take over as the leader; restarting");

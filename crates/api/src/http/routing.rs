@@ -15,7 +15,7 @@ pub trait RequestRouter: Send + Sync {
     fn route<'a>(&'a self, request: RoutedRequest<'a>) -> BoxFuture<'a, Route>;
 
     /// Resolves to whether this node still led its group at some time after the call. A node that was deposed without
-    /// knowing it must not refuse a request because of its outdated state.
+    /// knowing it must neither answer a read nor refuse a request from its outdated state.
     fn confirm_leadership(&self) -> BoxFuture<'_, bool>;
 
     /// Whether this server has a policy of its own, which a request must satisfy before it is routed.

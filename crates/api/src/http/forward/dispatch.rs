@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use axum::body::Body;
-use axum::http::{Request, Response, StatusCode};
+use axum::http::{Method, Request, Response, StatusCode};
 use streamcast_auth::without_ticket;
 use streamcast_proto::{parse_target, percent_decode};
 use streamcast_streams::uuid_from_id;
@@ -89,6 +89,7 @@ impl HttpRequestDispatcher {
     pub(super) fn choose_route<B>(&self, request: &Request<B>) -> impl Future<Output = Route> + use<'_, B> {
         let (label, uri) = (self.route_label(request), request.uri().clone());
         let is_valid_upgrade = WebSocketUpgradeRejection::of(request).is_some();
+        let is_read = reads_streams(label, request.method(), uri.path());
         async move {
             let Some(router) = &self.settings.router else { return Route::Local };
             match label {
@@ -102,7 +103,11 @@ impl HttpRequestDispatcher {
                         _ => Route::Local,
                     }
                 }
-                _ => router.route(RoutedRequest::Http(named_stream(uri.path()).as_deref())).await,
+                _ => match router.route(RoutedRequest::Http(named_stream(uri.path()).as_deref())).await {
+                    // A leader that was replaced without knowing it lacks the rows that its successor has acknowledged.
+                    Route::Local if is_read && !router.confirm_leadership().await => Route::Unavailable,
+                    route => route,
+                },
             }
         }
     }
@@ -137,6 +142,18 @@ impl HttpRequestDispatcher {
 
 fn is_always_local(label: &str) -> bool {
     matches!(label, "healthz" | "readyz" | "metrics" | "console" | "other")
+}
+
+/// Whether a request can succeed without a commit, and its answer must reflect every earlier acknowledgement.
+fn reads_streams(label: &str, method: &Method, path: &str) -> bool {
+    match label {
+        "query" => true,
+        "batches" | "iceberg" | "control" => matches!(*method, Method::GET | Method::HEAD),
+        "admin" => {
+            matches!(path.strip_prefix(ADMIN_API_PREFIX), Some("streams" | "show" | "publishers" | "flush" | "backup"))
+        }
+        _ => false,
+    }
 }
 
 /// Returns the name of the stream that a request to the batch API or the Iceberg catalog addresses. The control and
