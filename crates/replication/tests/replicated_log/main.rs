@@ -3,6 +3,7 @@
 
 mod format;
 mod node;
+mod progress;
 mod protocol;
 mod simulation;
 mod stores;

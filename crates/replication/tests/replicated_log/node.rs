@@ -8,7 +8,8 @@ use std::task::Poll;
 
 use futures_util::future::join;
 use streamcast_replication::{
-    CheckpointTicket, ClaimOutcome, Environment as _, Group, Leader, LogPosition, RecordContent, ReplicationError,
+    CheckpointTicket, ClaimOutcome, Environment as _, Fitness, Group, Leader, LogPosition, RecordContent,
+    ReplicationError,
 };
 use streamcast_table::OwnerFencingToken;
 
@@ -38,6 +39,7 @@ pub(crate) enum Event {
     ClaimLost,
     ClaimVoid,
     Released,
+    OfferAccepted,
     Rebuilt,
     MultiSlotRecordApplied,
     Trimmed,
@@ -59,11 +61,18 @@ pub(crate) struct DataRoot {
     node_id: String,
     transactions: Vec<u64>,
     position: LogPosition,
+    /// The fitness that the node reports. It commits all the same, as a hung disk may do at any time.
+    pub(crate) fitness: Fitness,
 }
 
 impl DataRoot {
     pub(crate) fn new(node_id: u64) -> Self {
-        Self { node_id: node_id.to_string(), transactions: Vec::new(), position: LogPosition::START }
+        Self {
+            node_id: node_id.to_string(),
+            transactions: Vec::new(),
+            position: LogPosition::START,
+            fitness: Fitness::Healthy,
+        }
     }
 }
 
@@ -119,6 +128,7 @@ impl Node<'_> {
         let mut follower = group.follow(position, node).await?;
         loop {
             let previous_slot = follower.position().slot;
+            follower.set_fitness(self.root.borrow().fitness);
             match follower.next().await {
                 Ok(Some(record)) => {
                     if let RecordContent::Transactions(bodies) = record.content {
@@ -130,9 +140,13 @@ impl Node<'_> {
                 }
                 Ok(None) if follower.may_claim() => {
                     let acknowledged = self.history.borrow().acknowledged;
+                    let is_offered = follower.has_offer();
                     match follower.claim().await.inspect_err(|_| self.note(Event::ClaimVoid))? {
                         ClaimOutcome::Won(leader) => {
                             self.require(self.journal_len() >= acknowledged, Violation::AcknowledgedLost);
+                            if is_offered {
+                                self.note(Event::OfferAccepted);
+                            }
                             return Ok((group, leader));
                         }
                         ClaimOutcome::Lost(unchanged) => follower = unchanged,
@@ -184,8 +198,9 @@ impl Node<'_> {
                 },
                 _ => {}
             }
-            if leader.heartbeat_due_in().is_zero() {
-                leader.barrier().await?;
+            let fitness = self.root.borrow().fitness;
+            if leader.heartbeat_due_in(fitness).is_zero() {
+                leader.heartbeat(fitness).await?;
             }
         }
     }

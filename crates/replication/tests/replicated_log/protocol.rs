@@ -8,7 +8,8 @@ use streamcast_replication::ReplicationError::{
     Corrupt, Diverged, Fenced, GroupMismatch, InvalidBackend, JournalAhead, Outrun, UnsafeStore,
 };
 use streamcast_replication::{
-    BucketSlotStore, Checkpoint, ClaimOutcome, Environment as _, Follower, Group, Leader, LogPosition, RecordContent,
+    BucketSlotStore, Checkpoint, ClaimOutcome, Environment as _, Fitness, Follower, Group, Leader, LogPosition,
+    RecordContent,
 };
 use uuid::Uuid;
 
@@ -73,7 +74,7 @@ fn records_of_every_kind_and_size_are_read_back() {
         let bodies = vec![Bytes::new(), random(world, 1000), Bytes::from(vec![7; 100_000])];
         let end = leader.append(&bodies).await?.slot;
         assert!((17..25).contains(&end), "compressed, then split: {end}");
-        leader.barrier().await?;
+        leader.heartbeat(Fitness::Healthy).await?;
         leader.append_gap().await?;
         leader.begin_checkpoint().await?;
         leader.append(&[b"secret row"]).await?;
@@ -121,6 +122,68 @@ fn a_claim_waits_for_silence_unless_the_log_is_own_or_released() {
 }
 
 #[test]
+fn only_a_fitter_node_may_accept_an_offer() {
+    use Fitness::{Broken, Full, Healthy, LowOnSpace};
+    scenario(Backend::Bucket, async |world, group, mut leader| {
+        for offered in [Broken, Full, LowOnSpace, Healthy] {
+            assert!(leader.heartbeat_due_in(offered).is_zero());
+            leader.heartbeat(offered).await?;
+            let mut follower = caught_up(group, LogPosition::START, "b").await?;
+            world.sleep(SETTINGS.heartbeat_interval).await;
+            follower.next().await?;
+            for fitness in [Broken, Full, LowOnSpace, Healthy] {
+                follower.set_fitness(fitness);
+                assert_eq!(follower.may_claim(), fitness > offered, "{fitness:?} after {offered:?}");
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_broken_leader_falls_silent_and_keeps_the_log_until_it_is_claimed() {
+    for backend in [Backend::Bucket, Backend::Etcd] {
+        scenario(backend, async |world, group, mut leader| {
+            for _ in 0..3 {
+                leader.heartbeat(Fitness::Broken).await?;
+            }
+            assert_eq!(leader.position().slot, 2);
+            leader.append(&[b"the disk is back"]).await?;
+            let mut follower = caught_up(group, LogPosition::START, "b").await?;
+            assert!(!follower.may_claim());
+
+            leader.heartbeat(Fitness::Broken).await?;
+            read_all(&mut follower).await?;
+            world.sleep(2 * SETTINGS.claim_after).await;
+            follower.next().await?;
+            follower.set_fitness(Fitness::Broken);
+            assert!(!follower.may_claim());
+            follower.set_fitness(Fitness::Healthy);
+            assert!(matches!(follower.claim().await?, ClaimOutcome::Won(_)));
+            assert!(matches!(leader.heartbeat(Fitness::Broken).await, Err(Fenced { .. })));
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_barrier_tells_the_appends_of_its_leader_from_a_claim() {
+    for backend in [Backend::Bucket, Backend::Etcd] {
+        scenario(backend, async |_, group, mut leader| {
+            let overtaken = leader.barrier();
+            leader.append(&[b"rows"]).await?;
+            overtaken.await?;
+            leader.barrier().await?;
+            take_over(group, "b").await?;
+            assert!(matches!(leader.barrier().await, Err(Fenced { .. })));
+            checkpoint(group, &mut take_over(group, "c").await?, b"").await?;
+            assert!(matches!(leader.barrier().await, Err(Fenced { .. })), "after a trim");
+            Ok(())
+        });
+    }
+}
+
+#[test]
 fn a_claim_discards_an_unfinished_record_and_a_dropped_append_fences() {
     let world = World::new(1);
     let group = world.run(open(&world, Backend::Bucket, None)).unwrap();
@@ -142,8 +205,8 @@ fn a_damaged_or_missing_slot_stops_the_follower_before_it() {
     scenario(Backend::Bucket, async |world, group, mut leader| {
         let before = leader.position();
         leader.append(&[b"one"]).await?;
-        leader.barrier().await?;
-        leader.barrier().await?;
+        leader.heartbeat(Fitness::Healthy).await?;
+        leader.heartbeat(Fitness::Healthy).await?;
         for slot in [2, 3] {
             let original = world.state().servers.objects[&slot_name(slot)].clone();
             let damaged = (0..original.len()).map(|index| Some(flip_bit(&original, index)));
@@ -182,7 +245,7 @@ fn a_rolled_back_log_is_detected() {
         let mut running = caught_up(group, position, "c").await?;
         world.state().servers.objects.remove(&slot_name(2));
         assert!(matches!(group.follow(position, identity("a")).await, Err(JournalAhead { slot: 2 })));
-        take_over(group, "b").await?.barrier().await?;
+        take_over(group, "b").await?.heartbeat(Fitness::Healthy).await?;
         assert!(matches!(group.follow(position, identity("a")).await, Err(Diverged { slot: 2 })));
         assert!(matches!(running.next().await, Err(Diverged { slot: 2 })));
         Ok(())
@@ -202,6 +265,7 @@ fn trimming_keeps_claims_and_the_marker_and_deletes_old_keys() {
         assert_eq!(names(world, "checkpoints/").len(), 1);
 
         assert!(matches!(old.barrier().await, Err(Fenced { epoch: 1, slot: 3 })));
+        assert!(matches!(old.heartbeat(Fitness::Healthy).await, Err(Fenced { epoch: 1, slot: 3 })));
         assert!(matches!(group.download_checkpoint(&first, Vec::new()).await, Err(Outrun { .. })));
         for behind in [LogPosition::START, early] {
             assert!(matches!(group.follow(behind, identity("a")).await, Err(Outrun { floor: 6, .. })));
@@ -270,9 +334,9 @@ fn a_checkpoint_is_due_by_age_or_size() {
         checkpoint(group, &mut leader, &[0; 10_000]).await?;
         leader.append(&[random(world, 750)]).await?;
         assert!(!leader.is_checkpoint_due(), "the log is smaller than the checkpoint");
-        assert!(!leader.heartbeat_due_in().is_zero() && group.since_last_answer() == Duration::ZERO);
+        assert!(!leader.heartbeat_due_in(Fitness::Healthy).is_zero() && group.since_last_answer() == Duration::ZERO);
         world.sleep(SETTINGS.checkpoint_interval).await;
-        assert!(leader.is_checkpoint_due() && leader.heartbeat_due_in().is_zero());
+        assert!(leader.is_checkpoint_due() && leader.heartbeat_due_in(Fitness::Healthy).is_zero());
         assert_eq!(group.since_last_answer(), SETTINGS.checkpoint_interval);
         Ok(())
     });

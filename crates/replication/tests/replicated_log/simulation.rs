@@ -1,4 +1,5 @@
-//! Seeded, deterministic simulation of three nodes that are paused, crashed and wiped, on an unreliable network.
+//! Seeded, deterministic simulation of three nodes that are paused, crashed, wiped and made unfit, on an unreliable
+//! network.
 //!
 //! `STREAMCAST_SIMULATION_SEEDS` sets the number of seeds per backend.
 
@@ -6,6 +7,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use futures_util::future::LocalBoxFuture;
+use streamcast_replication::Fitness;
 
 use crate::node::{DataRoot, Event, History, Node, Violation};
 use crate::stores::{Backend, Sabotage, open};
@@ -47,6 +49,8 @@ fn simulate(seed: u64, backend: Backend, sabotage: Option<Sabotage>) -> History 
         } else {
             wake_ms[victim] = wake_ms[victim].max(now_ms + world.below(if fault < 5 { 500 } else { 2_000 }));
         }
+        let fitness = [Fitness::Broken, Fitness::Full, Fitness::LowOnSpace].get(world.below(12) as usize).copied();
+        roots[world.below(NODES as u64) as usize].borrow_mut().fitness = fitness.unwrap_or(Fitness::Healthy);
         fault_ms = now_ms + world.below(600);
     }
     drop(processes);
@@ -62,8 +66,13 @@ fn simulate(seed: u64, backend: Backend, sabotage: Option<Sabotage>) -> History 
     history
 }
 
+/// The number of seeds to run on each backend.
+pub(crate) fn seeds(default: u64) -> u64 {
+    std::env::var("STREAMCAST_SIMULATION_SEEDS").map_or(default, |seeds| seeds.parse().expect("a number"))
+}
+
 fn check_invariants(backend: Backend, impossible: &[Event]) {
-    let seeds = std::env::var("STREAMCAST_SIMULATION_SEEDS").map_or(DEFAULT_SEEDS, |it| it.parse().expect("a number"));
+    let seeds = seeds(DEFAULT_SEEDS);
     let (mut events, mut acknowledged) = (BTreeSet::new(), 0);
     for seed in 0..seeds {
         let history = simulate(seed, backend, None);

@@ -51,14 +51,15 @@ pub(crate) fn identity(id: &str) -> NodeIdentity {
 
 pub(crate) async fn open(world: &World, backend: Backend, sabotage: Option<Sabotage>) -> Result<Group> {
     let (objects, environment) = (Arc::new(world.clone()), Arc::new(world.clone()));
+    let settings = world.state().settings;
     match backend {
         Backend::Bucket => {
             let slots = SabotagedBucket { slots: BucketSlotStore::new(objects.clone()), sabotage };
-            Group::open_with(objects, "bucket", |_| Ok(slots), environment, SETTINGS, None).await
+            Group::open_with(objects, "bucket", |_| Ok(slots), environment, settings, None).await
         }
         Backend::Etcd => {
             let slots = ModelEtcd { world: world.clone(), member: AtomicUsize::new(0) };
-            Group::open_with(objects, "etcd", |_| Ok(slots), environment, SETTINGS, None).await
+            Group::open_with(objects, "etcd", |_| Ok(slots), environment, settings, None).await
         }
     }
 }
@@ -71,12 +72,12 @@ fn outcome(is_written: bool) -> PutOutcome {
 impl ObjectStore for World {
     async fn get(&self, name: &str) -> Result<Option<Bytes>> {
         let name = name.to_owned();
-        self.request(move |servers| servers.objects.get(&name).cloned()).await
+        self.bucket_request(move |servers| servers.objects.get(&name).cloned()).await
     }
 
     async fn put_if(&self, name: &str, expected: Option<Bytes>, bytes: Bytes) -> Result<PutOutcome> {
         let name = name.to_owned();
-        self.request(move |servers| {
+        self.bucket_request(move |servers| {
             if servers.objects.get(&name) == expected.as_ref() || servers.ignores_conditions {
                 servers.objects.insert(name.clone(), bytes.clone());
             }
@@ -87,14 +88,16 @@ impl ObjectStore for World {
 
     async fn list(&self, directory: &str) -> Result<Vec<String>> {
         let names = format!("{directory}/")..format!("{directory}0");
-        self.request(move |servers| servers.objects.range(names.clone()).map(|(name, _)| name.clone()).collect()).await
+        self.bucket_request(move |servers| servers.objects.range(names.clone()).map(|(name, _)| name.clone()).collect())
+            .await
     }
 
     /// Deletes in two steps, and the later names first, because a bulk deletion is neither atomic nor ordered.
     async fn delete(&self, names: &[String]) -> Result<()> {
         let (first, second) = names.split_at(self.below(names.len() as u64) as usize);
         for names in [second.to_vec(), first.to_vec()] {
-            self.request(move |servers| names.iter().for_each(|name| drop(servers.objects.remove(name)))).await?;
+            self.bucket_request(move |servers| names.iter().for_each(|name| drop(servers.objects.remove(name))))
+                .await?;
         }
         Ok(())
     }

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::ops::Range;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
@@ -11,8 +12,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use streamcast_replication::{Environment, ReplicationError};
+use streamcast_replication::{Environment, LogSettings, ReplicationError};
 use streamcast_table::OwnerFencingToken;
+
+use crate::stores::SETTINGS;
+
+/// Duration of a stalled request to the bucket, and the minimum time between two of them.
+const STALL_MS: u64 = 3_000;
+const STALL_INTERVAL_MS: u64 = 5_000;
+
+/// The faults that concern only the bucket.
+#[derive(Default)]
+pub(crate) struct BucketFaults {
+    /// Time that is added to each request.
+    pub(crate) latency_ms: Range<u64>,
+    /// Time from which the next request stalls, while requests do.
+    pub(crate) next_stall_ms: Option<u64>,
+    pub(crate) denies: bool,
+}
 
 /// The state of the servers.
 #[derive(Default)]
@@ -36,6 +53,9 @@ pub(crate) struct WorldState {
     pub(crate) servers: Servers,
     /// Share of requests that meet a fault, in thousandths.
     pub(crate) fault_rate: u64,
+    pub(crate) bucket: BucketFaults,
+    /// The settings with which groups are opened.
+    pub(crate) settings: LogSettings,
     /// Requests in transit, by arrival time and sequence number.
     in_transit: BTreeMap<(u64, u64), Delivery>,
     requests_sent: u64,
@@ -60,6 +80,8 @@ impl World {
             random: fastrand::Rng::with_seed(seed),
             servers: Servers::default(),
             fault_rate: 0,
+            bucket: BucketFaults::default(),
+            settings: SETTINGS,
             in_transit: BTreeMap::new(),
             requests_sent: 0,
             wake_ms: 0,
@@ -120,6 +142,30 @@ impl World {
         self.sleep_ms(wait_ms).await;
         let answer = answer.lock().expect("answer").take();
         answer.ok_or_else(|| ReplicationError::Unavailable { reason: "no answer".to_owned() })
+    }
+
+    /// Like [`Self::request`], with the faults of the bucket.
+    pub(crate) async fn bucket_request<T: Send + 'static>(
+        &self,
+        execute: impl Fn(&mut Servers) -> T + Clone + Send + 'static,
+    ) -> Result<T, ReplicationError> {
+        let delay_ms = {
+            let WorldState { now_ms, random, bucket, .. } = &mut *self.state();
+            if bucket.next_stall_ms.is_some_and(|at_ms| at_ms <= *now_ms) {
+                bucket.next_stall_ms = Some(*now_ms + STALL_INTERVAL_MS);
+                STALL_MS
+            } else if bucket.latency_ms.is_empty() {
+                0
+            } else {
+                random.u64(bucket.latency_ms.clone())
+            }
+        };
+        self.sleep_ms(delay_ms).await;
+        if self.state().bucket.denies {
+            self.sleep_ms(1).await;
+            return Err(ReplicationError::Unavailable { reason: "access denied".to_owned() });
+        }
+        self.request(execute).await
     }
 
     /// Advances the clock, and executes the requests that arrive until then.
