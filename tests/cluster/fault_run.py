@@ -9,13 +9,16 @@ import shutil
 import statistics
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from cluster.audit import audit
 from cluster.clients import Load
 from cluster.ledger import schema
-from cluster.nemesis import Nemesis
+from cluster.machines import BucketProxy, NodeDisk
+from cluster.nemesis import BROKEN_STREAM, Nemesis
 from cluster.network import Network
+from cluster.readiness import PROBE_STREAM, check_ready_node_commits
 from harness.server import dying_with_parent
 from support import s3
 from support.cluster import BUCKET, Cluster
@@ -43,17 +46,22 @@ async def watch(cluster: Cluster) -> None:
         await asyncio.sleep(0.2)
 
 
-async def run(cluster: Cluster, network: Network, seed: int, faults: int, api_key: str) -> None:
+async def run(cluster: Cluster, network: Network, disks: dict[str, NodeDisk], bucket: BucketProxy, seed: int, faults: int, api_key: str) -> None:
     # The official client leaves failed futures behind when it reconnects.
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
+    # The probes and the nemesis wait in threads, and must not wait for each other.
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(16))
     loads = [Load(cluster, stream, seed, api_key) for stream in STREAMS]
-    nemesis = Nemesis(cluster, network, [load.ledger for load in loads], seed)
+    nemesis = Nemesis(cluster, network, disks, bucket, loads, seed)
     async with asyncio.TaskGroup() as tasks:
         watcher = tasks.create_task(watch(cluster))
         for load in loads:
             await load.start(tasks)
         await nemesis.acknowledgement()
+        probes = [tasks.create_task(check_ready_node_commits(node, loads[0].headers)) for node in cluster.nodes]
         await nemesis.run(faults, loads[1].migrate)
+        for probe in probes:
+            probe.cancel()
         await asyncio.gather(*map(audit, loads))
         watcher.cancel()
     print("Seconds from healing to the next acknowledgement:")
@@ -66,10 +74,19 @@ def main(mode: str, directory: Path, seed: int, faults: int, s3_ports: list[int]
     host = network.add_host("s3")
     store = s3.Server(BUCKET, address=host.address, prefix=[*dying_with_parent(), *host.prefix], ports=s3_ports)
     streams = AUTH + LAKE + "".join(STREAM.format(name, json.dumps(schema(0))) for name in STREAMS)
-    with store, Cluster(mode, directory, store, streams=streams, replication=REPLICATION, host=network.add_host) as cluster:
+    streams += "".join(f"[[stream]]\nname = '{name}'\ndurable = true\n" for name in (PROBE_STREAM, BROKEN_STREAM))
+    bucket = BucketProxy(host, store.endpoint)
+    cluster = Cluster(mode, directory, store, streams=streams, replication=REPLICATION, host=network.add_host, endpoint=bucket.endpoint)
+    disks = {node.name: NodeDisk(node, directory / f"{node.name}-disk") for node in cluster.nodes}
+    with store, cluster:
         try:
             cluster.start()
-            asyncio.run(run(cluster, network, seed, faults, api_key))
+            asyncio.run(run(cluster, network, disks, bucket, seed, faults, api_key))
+        except BaseException:
+            # The disks disappear with the mount namespace.
+            for node in cluster.nodes:
+                subprocess.run(["cp", "-a", node.root, directory / node.name])
+            raise
         finally:
             shutil.copy(store.directory / "log", directory / "s3.log")
             for log in cluster.etcd.directory.glob("*.log") if cluster.etcd else ():

@@ -1,31 +1,41 @@
 """Injects faults into a cluster, one at a time, and waits until it acknowledges rows again."""
 
 import asyncio
+import os
 import random
+import re
 import shutil
 import signal
 import time
 from collections import defaultdict
 
-from cluster.clients import eventually, note
-from cluster.ledger import Ledger
+from cluster.clients import Load, eventually, note
+from cluster.machines import BucketProxy, NodeDisk
 from cluster.network import Network
+from cluster.readiness import PROGRESS_LIMIT_S, call, readiness
 from support.cluster import Cluster, Node
+from support.settings import FULL, size
 
 #: Methods of `Nemesis`. Each takes a node, injects its fault, and returns when the fault should be healed.
 FAULTS = ["kill", "wipe", "freeze", "isolate", "cut_from_log", "one_way", "lose_answers", "delay_answers", "hand_over", "bucket_outage"]
+FAULTS += ["hung_disk", "slow_disk", "full_disk", "failing_disk", "slow_bucket", "stalling_bucket", "denying_bucket", "broken_stream", "many_streams"]
 ETCD_FAULTS = ["kill_member", "freeze_member", "partition_member"]
 #: After the first round of faults, which all strike the leader, the share that does.
 LEADER_SHARE = 0.7
+#: The stream whose table `broken_stream` makes unwritable.
+BROKEN_STREAM = "broken"
+MANY_STREAMS = size("CLUSTER_STREAMS", short=10, full=300)
 
 
 def faults_of(mode: str) -> list[str]:
-    return FAULTS + (ETCD_FAULTS if mode == "etcd" else [])
+    kinds = FAULTS + (ETCD_FAULTS if mode == "etcd" else [])
+    return [kind for kind in kinds if re.search(os.environ.get("CLUSTER_KINDS", ""), kind)]
 
 
 class Nemesis:
-    def __init__(self, cluster: Cluster, network: Network, ledgers: list[Ledger], seed: int):
-        self.cluster, self.network, self.ledgers, self.seed = cluster, network, ledgers, seed
+    def __init__(self, cluster: Cluster, network: Network, disks: dict[str, NodeDisk], bucket: BucketProxy, loads: list[Load], seed: int):
+        self.cluster, self.network, self.disks, self.bucket, self.seed = cluster, network, disks, bucket, seed
+        self.ledgers, self.load = [load.ledger for load in loads], loads[0]
         self.random = random.Random(seed)
         self.log_hosts = [member.name for member in cluster.etcd.members] if cluster.etcd else ["s3"]
         #: Seconds from each healing to the next acknowledgement on every stream, by fault.
@@ -52,12 +62,18 @@ class Nemesis:
             await self.heal()
             self.recovery_s[kind].append(await self.acknowledgement())
             note(f"  acknowledged {self.recovery_s[kind][-1]:.1f} s after healing")
+            # The next fault needs a healthy successor.
+            for each in self.cluster.nodes:
+                await self.wait_for_status(each, "ready")
             if migration:
                 await migration
             await asyncio.sleep(self.random.uniform(0, 0.5))
 
     async def heal(self) -> None:
         self.network.heal()
+        self.bucket.heal()
+        for disk in self.disks.values():
+            disk.heal()
         if self.cluster.etcd:
             for member in self.cluster.etcd.members:
                 member.process.send_signal(signal.SIGCONT) if member.process else member.start(self.cluster.etcd.members)
@@ -76,11 +92,25 @@ class Nemesis:
         """Waits until every stream has acknowledged a row that was sent after this call, and returns the seconds taken."""
         began = time.monotonic()
         await eventually(lambda: all(ledger.acknowledged_sent_at > began for ledger in self.ledgers), "no row is acknowledged", 0.05)
-        return time.monotonic() - began
+        seconds = time.monotonic() - began
+        assert seconds < PROGRESS_LIMIT_S, f"the next acknowledgement took {seconds:.1f} s"
+        return seconds
 
     async def failover(self) -> None:
         """Waits until the group works without the faulty server."""
         note(f"  acknowledged {await self.acknowledgement():.1f} s into the fault")
+
+    async def wait_for_status(self, node: Node, status: str) -> None:
+        await eventually(lambda: asyncio.to_thread(lambda: readiness(node) == status), f"{node.name} does not say {status}")
+
+    async def wait_for_trim(self, nodes: list[Node]) -> None:
+        """Waits until the slot after the last one that `nodes` know has been trimmed."""
+
+        def highest(metric: str) -> float:
+            return max(node.replication(metric) for node in nodes)
+
+        position = await eventually(lambda: asyncio.to_thread(highest, "position"), "no node reports its position")
+        await eventually(lambda: asyncio.to_thread(lambda: highest("trimmed_position") > position + 1), "the log is not trimmed", 0.3)
 
     def others(self, name: str) -> list[str]:
         return [other for other in self.network.hosts if other != name]
@@ -101,13 +131,7 @@ class Nemesis:
         """Stops the node until the slot that it would read or write next has been trimmed."""
         node.process.send_signal(signal.SIGSTOP)
         await self.failover()
-        running = [other for other in self.cluster.nodes if other is not node]
-
-        def highest(metric: str) -> float:
-            return max(other.replication(metric) for other in running)
-
-        position = await eventually(lambda: asyncio.to_thread(highest, "position"), "no node reports its position")
-        await eventually(lambda: asyncio.to_thread(lambda: highest("trimmed_position") > position + 1), "the log is not trimmed", 0.3)
+        await self.wait_for_trim([other for other in self.cluster.nodes if other is not node])
 
     async def isolate(self, node: Node) -> None:
         self.network.partition([node.name], self.others(node.name))
@@ -156,6 +180,71 @@ class Nemesis:
     async def bucket_outage(self, _node: Node) -> None:
         self.network.partition(["s3"], self.others("s3"))
         await asyncio.sleep(self.random.uniform(1, 3))
+
+    async def hung_disk(self, node: Node) -> None:
+        self.disks[node.name].fail(self.random.choice(["hung_syncs", "hung_writes"]))
+        await self.failover()
+        await self.wait_for_status(node, "commit_stalled")
+
+    async def slow_disk(self, node: Node) -> None:
+        leader = await asyncio.to_thread(self.cluster.leader)
+        self.disks[node.name].fail("slow_syncs", self.random.uniform(0.1, 1 if FULL else 0.3))
+        for _ in range(2):
+            await self.failover()
+        # An overloaded machine can cause an election at any time.
+        assert not FULL or await asyncio.to_thread(self.cluster.leader) is leader, "a slow disk has caused a failover"
+
+    async def full_disk(self, node: Node) -> None:
+        await eventually(self.disks[node.name].fill, f"the disk of {node.name} cannot be filled")
+        await eventually(lambda: asyncio.to_thread(lambda: self.cluster.leader() is not node), f"{node.name} keeps leading")
+        await self.failover()
+
+    async def failing_disk(self, node: Node) -> None:
+        self.disks[node.name].fail("failing_writes")
+        await self.failover()
+        await self.wait_for_status(node, "commit_failing")
+
+    async def slow_bucket(self, _node: Node) -> None:
+        self.bucket.fail("stall", seconds=self.random.uniform(0.03, 0.2))
+        for _ in range(2):
+            await self.failover()
+
+    async def stalling_bucket(self, _node: Node) -> None:
+        """Some reads and writes are never answered."""
+        for method in "GET", "PUT":
+            self.bucket.fail("stall", method=method, times=2, seconds=600)
+        await asyncio.sleep(1)
+        await self.failover()
+
+    async def denying_bucket(self, _node: Node) -> None:
+        self.bucket.fail("deny")
+        await asyncio.sleep(self.random.uniform(1, 3))
+        if self.cluster.etcd and FULL:
+            await self.failover()
+
+    async def broken_stream(self, _node: Node) -> None:
+        """One stream has rows that it cannot publish. The log is trimmed all the same."""
+        await self.load.request("POST", f"/v1/streams/{BROKEN_STREAM}/entries", {"entries": [{"is_broken": False}]})
+        self.bucket.fail("deny", method="PUT", path=f"/tables/{BROKEN_STREAM}/")
+        # After an election, the stream may refuse rows.
+        insert = "POST", f"/v1/streams/{BROKEN_STREAM}/entries", {"entries": [{"is_broken": True}]}, self.load.headers
+        await asyncio.to_thread(call, self.cluster.proxy, *insert)
+        await self.wait_for_trim(self.cluster.nodes)
+        await self.failover()
+
+    async def many_streams(self, node: Node) -> None:
+        """Kills the node while the group has many streams and a distant bucket. The streams stay."""
+        for number in range(MANY_STREAMS if "many_streams" not in self.recovery_s else 0):
+            await self.create_stream(f"many-{number}")
+        self.bucket.fail("stall", seconds=0.03)
+        node.kill()
+        await self.failover()
+
+    async def create_stream(self, name: str) -> None:
+        """Creates a stream with one row. An attempt whose answer is lost may have created it."""
+        create = "POST", "/v1/streams", {"name": name}, self.load.headers, PROGRESS_LIMIT_S
+        await eventually(lambda: asyncio.to_thread(lambda: call(self.cluster.proxy, *create)[0] in (200, 201, 409)), f"{name} is not created")
+        await self.load.request("POST", f"/v1/streams/{name}/entries", {"entries": [{"name": name}]})
 
     async def member(self):
         """Chooses an etcd member, mostly the leader."""

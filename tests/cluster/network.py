@@ -15,9 +15,9 @@ from support.cluster import Host
 
 
 def isolated() -> list[str]:
-    """The prefix that runs a command in a new network namespace, with the privileges to configure it."""
+    """The prefix that runs a command in new network and mount namespaces, with the privileges to configure them."""
     user = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
-    return ["unshare", *user, "--net", *dying_with_parent()]
+    return ["unshare", *user, "--net", "--mount", *dying_with_parent()]
 
 
 def ip(commands: Iterable[str], prefix=()) -> None:

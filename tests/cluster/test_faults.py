@@ -1,7 +1,8 @@
-"""The fault test: no acknowledged or delivered row is lost, and no client or node stops.
+"""The fault test: no acknowledged or delivered row is lost, no client or node stops, commits resume in bounded time,
+and a node that says it is ready does commit.
 
 SEED repeats the choice of faults, though not their timing. CLUSTER_FAULTS is their number for each backend.
-CLUSTER_KEEP=1 keeps the logs of a run that passes.
+CLUSTER_KINDS is a regular expression that selects kinds of faults. CLUSTER_KEEP=1 keeps the logs of a run that passes.
 """
 
 import os
@@ -23,10 +24,11 @@ from support.settings import TESTS, seed, size
 # Every wait in a run has its own timeout.
 pytestmark = [pytest.mark.exclusive, pytest.mark.timeout(4 * 3600), pytest.mark.skipif(not HAPROXY, reason="HAProxy is not installed")]
 
-#: Tries the kernel features that the network needs. It uses no code of the suite, so that a bug there cannot cause a skip.
+#: Tries the kernel features that the network and the disks need. It uses no code of the suite, so that a bug there cannot cause a skip.
 PROBE = """import subprocess
 with open("/proc/sys/net/ipv4/ip_forward", "w") as file: file.write("1")
-subprocess.run("ip link add name one type veth peer name two && ip rule add to 10.0.0.1 blackhole", shell=True, check=True)"""
+subprocess.run("ip link add name one type veth peer name two && ip rule add to 10.0.0.1 blackhole", shell=True, check=True)
+subprocess.run("mount -t tmpfs none /mnt && mount -o remount,size=1m /mnt", shell=True, check=True)"""
 
 
 def start_isolated(*python_args, scratch: Path | None = None, **options) -> subprocess.Popen:
@@ -44,7 +46,7 @@ def namespaces():
     probe = start_isolated("-c", PROBE, stdout=subprocess.PIPE)
     output = probe.communicate()[0]
     if probe.returncode:
-        pytest.skip(f"this machine does not allow routing between network namespaces: {output.strip()}")
+        pytest.skip(f"this machine does not allow routing and mounting in namespaces: {output.strip()}")
 
 
 @pytest.fixture(scope="module")

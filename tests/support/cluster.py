@@ -93,16 +93,16 @@ class Cluster:
     """The servers of one group. Entering starts etcd and writes the configurations; `start` starts the rest.
 
     `mode` is the replication mode. `replication` is added to that section, and `streams` to the end of each configuration.
-    `host` returns the machine for a named server.
+    `host` returns the machine for a named server. The nodes reach the store at `endpoint`, if that is given.
     """
 
     def __init__(self, mode: str, directory: Path, store: s3.Server, *, streams: str, replication: str = "",
-                 host: Callable[[str], Host] = lambda name: Host(), binary: str = BINARY):
+                 host: Callable[[str], Host] = lambda name: Host(), binary: str = BINARY, endpoint: str | None = None):
         self.mode, self.directory, self.store, self.binary = mode, directory, store, binary
         self.streams, self.replication = streams, replication
         self.url = f"s3://{BUCKET}/{uuid.uuid4().hex[:8]}"
         self.etcd = etcd.Cluster(host=host) if mode == "etcd" else None
-        self.nodes = [Node(name, host(name), directory, with_environment(store.environment(), binary)) for name in "abc"]
+        self.nodes = [Node(name, host(name), directory, with_environment(store.environment(endpoint), binary)) for name in "abc"]
         self.proxy = Service("haproxy", host("haproxy"), directory)
         self._stack = ExitStack()
 
@@ -122,9 +122,10 @@ class Cluster:
         self._stack.close()
 
     def _configuration(self, node: Node) -> str:
-        # With two cores a node has one shard, whatever the size of the machine.
-        cores = ",".join(map(str, sorted(os.sched_getaffinity(0))[:2]))
-        lines = [f"root = '{node.root}'", f"listen = '{node.address}'", f"cores = '{cores}'", f"published = '{self.url}/tables'"]
+        cores = sorted(os.sched_getaffinity(0))[:2]
+        lines = [f"root = '{node.root}'", f"listen = '{node.address}'", f"published = '{self.url}/tables'"]
+        # Background threads that share a core with the writer have a low priority, and would starve on a busy machine.
+        lines += [f"cores = '{cores[0]}'", f"background_cores = '{cores[-1]}'"]
         if node.host != Host():
             lines += ["insecure = true", "[s3]", "allow_http = true"]
         if self.mode != "off":

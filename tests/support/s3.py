@@ -224,7 +224,7 @@ RAW_RESPONSES["dead_end"] = 200, TRUNCATED % b"<NextMarker>x</NextMarker>"
 class FaultProxy:
     """An HTTP proxy for `upstream` that injects faults. It serves TLS if given a certificate and key."""
 
-    def __init__(self, upstream: str, tls: tuple[Path, Path] | None = None) -> None:
+    def __init__(self, upstream: str, tls: tuple[Path, Path] | None = None, address: str = "127.0.0.1") -> None:
         self.upstream = urlsplit(upstream)
         self.faults: list[dict] = []
         self.seen: list[tuple[str, str]] = []
@@ -249,16 +249,17 @@ class FaultProxy:
 
         class Listener(http.server.ThreadingHTTPServer):
             daemon_threads = True
+            request_queue_size = 256
 
             def handle_error(self, *_) -> None:
                 pass  # clients disconnect as part of the tests
 
-        self.server = Listener(("127.0.0.1", 0), Handler)
+        self.server = Listener((address, 0), Handler)
         if tls:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(*tls)
             self.server.socket = context.wrap_socket(self.server.socket, server_side=True, do_handshake_on_connect=False)
-        self.endpoint = f"{'https' if tls else 'http'}://127.0.0.1:{self.server.server_address[1]}"
+        self.endpoint = f"{'https' if tls else 'http'}://{address}:{self.server.server_address[1]}"
 
     def fail(self, kind: str, method: str = "", path: str = "", times: int | None = None, seconds: float = 0, header: str = "host") -> None:
         """Injects the fault into the next `times` requests (default: all) that match the method, path regex and header name."""
