@@ -129,6 +129,7 @@ impl ReplicationNode {
         drop(progress);
         let (requests, receiver) = tokio::sync::mpsc::channel(MAX_REQUESTS);
         self.requests = Some(requests.clone());
+        let next_key_id = leader.next_key_id();
         let (barrier_sender, barriers) = tokio::sync::mpsc::channel(1);
         state.barriers.get_or_init(|| barrier_sender);
         let task = LeaderTask { leader, state: Arc::clone(&state), barriers };
@@ -144,6 +145,7 @@ impl ReplicationNode {
             requests: requests.clone(),
             runtime: self.runtime.handle().clone(),
             streams: Arc::clone(&self.streams),
+            next_key_id,
         };
         let plan = self.plan.clone();
         self.spawn("log-checkpoint", "the log checkpointer", move || {
@@ -226,7 +228,7 @@ impl ReplicationNode {
     }
 
     /// Connects the node to the running broker. A follower starts applying the log; a leader takes requests and makes
-    /// regular checkpoints, which wait for the streams' tables.
+    /// regular checkpoints.
     ///
     /// # Errors
     /// Fails if a thread cannot be started.
