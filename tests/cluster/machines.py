@@ -45,7 +45,7 @@ class BucketProxy:
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self.endpoint = self.process.stdout.readline().strip()
 
-    def _call(self, method: str, **arguments) -> None:
+    def _call(self, method: str, /, **arguments) -> None:
         print(json.dumps([method, arguments]), file=self.process.stdin, flush=True)
         assert self.process.stdout.readline(), "the bucket's proxy has exited"
 

@@ -24,7 +24,8 @@ ETCD_FAULTS = ["kill_member", "freeze_member", "partition_member"]
 LEADER_SHARE = 0.7
 #: The stream whose table `broken_stream` makes unwritable.
 BROKEN_STREAM = "broken"
-MANY_STREAMS = size("CLUSTER_STREAMS", short=10, full=300)
+#: The number of streams in the first fault `many_streams`, and in the later ones.
+MANY_STREAMS, FEW_STREAMS = size("CLUSTER_STREAMS", short=5, full=300), 5
 
 
 def faults_of(mode: str) -> list[str]:
@@ -233,18 +234,27 @@ class Nemesis:
         await self.failover()
 
     async def many_streams(self, node: Node) -> None:
-        """Kills the node while the group has many streams and a distant bucket. The streams stay."""
-        for number in range(MANY_STREAMS if "many_streams" not in self.recovery_s else 0):
-            await self.create_stream(f"many-{number}")
+        """Kills the node while the group has many streams and a distant bucket."""
+        earlier = len(self.recovery_s.get("many_streams", []))
+        names = [f"many-{earlier}-{number}" for number in range(FEW_STREAMS if earlier else MANY_STREAMS)]
+        for name in names:
+            await self.create_stream(name)
         self.bucket.fail("stall", seconds=0.03)
         node.kill()
         await self.failover()
+        # With the short timers of this test, their maintenance would overload the bucket during the other faults.
+        await self.heal()
+        for name in names:
+            await self.repeat("DELETE", f"/v1/streams/{name}", None, (202, 404, 410))
 
     async def create_stream(self, name: str) -> None:
-        """Creates a stream with one row. An attempt whose answer is lost may have created it."""
-        create = "POST", "/v1/streams", {"name": name}, self.load.headers, PROGRESS_LIMIT_S
-        await eventually(lambda: asyncio.to_thread(lambda: call(self.cluster.proxy, *create)[0] in (200, 201, 409)), f"{name} is not created")
+        await self.repeat("POST", "/v1/streams", {"name": name}, (200, 201, 409))
         await self.load.request("POST", f"/v1/streams/{name}/entries", {"entries": [{"name": name}]})
+
+    async def repeat(self, method: str, path: str, body: dict | None, statuses: tuple[int, ...]) -> None:
+        """Repeats a request until it gets one of `statuses`. An attempt whose answer is lost may have taken effect."""
+        request = self.cluster.proxy, method, path, body, self.load.headers, PROGRESS_LIMIT_S
+        await eventually(lambda: asyncio.to_thread(lambda: call(*request)[0] in statuses), f"{method} {path} has not succeeded")
 
     async def member(self):
         """Chooses an etcd member, mostly the leader."""
