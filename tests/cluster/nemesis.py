@@ -196,8 +196,16 @@ class Nemesis:
         assert not FULL or await asyncio.to_thread(self.cluster.leader) is leader, "a slow disk has caused a failover"
 
     async def full_disk(self, node: Node) -> None:
-        await eventually(self.disks[node.name].fill, f"the disk of {node.name} cannot be filled")
-        await eventually(lambda: asyncio.to_thread(lambda: self.cluster.leader() is not node), f"{node.name} keeps leading")
+        disk = self.disks[node.name]
+
+        def has_given_way() -> bool:
+            # A leader may free some space before another node has claimed the log.
+            if node.replication("leader") and readiness(node) == "ready":
+                disk.fill()
+            return any(other.replication("leader") for other in self.cluster.nodes if other is not node)
+
+        await eventually(disk.fill, f"the disk of {node.name} cannot be filled")
+        await eventually(lambda: asyncio.to_thread(has_given_way), f"{node.name} keeps leading")
         await self.failover()
 
     async def failing_disk(self, node: Node) -> None:
