@@ -165,7 +165,7 @@ impl RunningBroker {
         let streams = Arc::new(StreamManager::new(config.clone(), parts));
         let router = replication.as_ref().map(|node| {
             let takeovers = Arc::clone(&streams.takeovers);
-            let own = NodeRouter::new(node.state(), Arc::clone(&table), readers.handle(), writer.sender(), takeovers);
+            let own = NodeRouter::new(node.state(), Arc::clone(&table), readers.handle(), takeovers);
             placement::route_between_groups(config, Arc::new(own))
         });
         failures.report(&streams, &managed);
@@ -197,6 +197,7 @@ impl RunningBroker {
             inboxes: senders.clone(),
             max_inbox_bytes: config.memory.max_inbox_bytes(),
             process: Arc::clone(&process),
+            replication: replication.as_ref().map(ReplicationNode::state),
         });
         // Bind the socket before clients can connect, so that a command that follows them waits instead of failing.
         let admin_socket = AdminSocketPath::open(&root).and_then(|socket| Ok((socket.bind()?, socket)));

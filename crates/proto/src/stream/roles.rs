@@ -31,7 +31,9 @@ pub enum InvalidColumnRole {
     #[error("time column {column:?} {reason}")]
     #[diagnostic(
         code(invalid_time_column),
-        help("Name a `date-time` or `epoch-*` column. To drop it in a migration, run `alter --no-time` first.")
+        help(
+            "Name a `date-time`, `date` or `epoch-*` column. To drop it in a migration, run `alter --no-time` first."
+        )
     )]
     Time {
         /// Name of the column.

@@ -4,7 +4,9 @@ use std::ops::ControlFlow;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use serde::Serialize;
+use sha2::{Digest as _, Sha256};
 use streamcast_columnar::{IngestOptions, TableLayout};
 use streamcast_proto::Schema;
 use streamcast_table::{BulkLoadFileReader, BulkLoadPrefetcher, IngestError, InputFile};
@@ -98,7 +100,7 @@ pub fn load_files<T: LoadTarget>(
     load: &FileLoad<'_>,
     progress: &mut dyn FnMut(LoadProgress) -> ControlFlow<()>,
 ) -> Result<LoadReport, LoadFailure<T::Error>> {
-    let inputs = load.files.iter().map(|file| describe(file, load.skip_rows)).collect::<Result<_, _>>();
+    let inputs = load.files.iter().map(|file| describe(file, load)).collect::<Result<_, _>>();
     let args = LoadArgs {
         stream: load.stream.name.to_owned(),
         stream_id: load.stream.stream_id.map(str::to_owned),
@@ -129,8 +131,13 @@ pub fn load_files<T: LoadTarget>(
     }
 }
 
-fn describe(file: &InputFile, skip_rows: u64) -> Result<LoadInput, IngestError> {
-    let part = if skip_rows > 0 { format!("+{skip_rows}") } else { String::new() };
+fn describe(file: &InputFile, load: &FileLoad<'_>) -> Result<LoadInput, IngestError> {
+    let lines = load.options.skip_lines.iter().flat_map(|lines| [*lines.start(), *lines.end()]);
+    let omitted: Vec<u8> = lines.chain([load.skip_rows]).flat_map(u64::to_le_bytes).collect();
+    let part = match omitted.iter().all(|byte| *byte == 0) {
+        true => String::new(),
+        false => format!("+{}", HEXLOWER.encode(&Sha256::digest(omitted)[..8])),
+    };
     Ok(LoadInput { name: file.name().display().to_string(), digest: file.digest()? + &part })
 }
 

@@ -29,7 +29,7 @@ pub struct LoadArgs {
 pub struct LoadInput {
     /// Name of the file, for messages.
     pub name: String,
-    /// SHA-256 of its data in hexadecimal, followed by `+N` if the load leaves out its first N rows.
+    /// SHA-256 of its data in hexadecimal, followed by `+` and a hash of the rows and lines that are left out, if any.
     pub digest: String,
 }
 
@@ -113,7 +113,7 @@ pub enum LoadError {
     #[error("--skip-rows is {skipped}, but the files have {rows} rows")]
     #[diagnostic(code(skip_exceeds_input), help("`--skip-rows` counts from the start of the first file."))]
     SkipExceedsInput { skipped: u64, rows: u64 },
-    #[error("{file} was loaded with another --skip-rows, so the stream may have only some of its rows")]
+    #[error("{file} was loaded with another --skip-rows or --skip-lines, so the stream may have only some of its rows")]
     #[diagnostic(
         code(ingest_loaded_in_part),
         help("Load a file with the missing rows, or pass `--again` to load all.")

@@ -19,7 +19,7 @@ use crate::{DesiredStreamState, ServiceError};
 const VALIDATED_BYTES: usize = 1 << 20;
 
 /// Maximum length of a load's id and of a digest, which the journal keeps.
-const MAX_ID_BYTES: usize = 64;
+const MAX_ID_BYTES: usize = 128;
 
 /// A load between its beginning and its commit.
 pub(crate) struct PendingLoad {
