@@ -164,7 +164,8 @@ impl RunningBroker {
         };
         let streams = Arc::new(StreamManager::new(config.clone(), parts));
         let router = replication.as_ref().map(|node| {
-            let own = NodeRouter::new(node.state(), Arc::clone(&table), readers.handle(), writer.sender());
+            let takeovers = Arc::clone(&streams.takeovers);
+            let own = NodeRouter::new(node.state(), Arc::clone(&table), readers.handle(), takeovers);
             placement::route_between_groups(config, Arc::new(own))
         });
         failures.report(&streams, &managed);
@@ -178,10 +179,13 @@ impl RunningBroker {
             upgrades: host.upgrades.clone(),
         });
         let services = Arc::new(BrokerServices::new(service, node, broker_sql_service(&streams, &plan)));
-        security::load_group_secret(config, &authenticator)?;
+        let follow_signers = security::join_signers(config, &authenticator)?;
         let security = (&authenticator, &certificates, ktls);
         let http =
             start_http(config, &registry, &process, &plan, &peers, security, (Some(&*services), &host.http, router))?;
+        if let Some(task) = follow_signers {
+            http.runtime().spawn(task);
+        }
         let handle = BrokerHandle::new(BrokerLink {
             address: sockets.addresses[0],
             control_address: sockets.control_address(),
@@ -193,6 +197,7 @@ impl RunningBroker {
             inboxes: senders.clone(),
             max_inbox_bytes: config.memory.max_inbox_bytes(),
             process: Arc::clone(&process),
+            replication: replication.as_ref().map(ReplicationNode::state),
         });
         // Bind the socket before clients can connect, so that a command that follows them waits instead of failing.
         let admin_socket = AdminSocketPath::open(&root).and_then(|socket| Ok((socket.bind()?, socket)));

@@ -38,7 +38,7 @@ def test_every_compression_around_every_format_is_detected_by_content(loader):
     loader.create(id=INTEGER, px=NUMBER)
     contents = [compress(content) for compress in COMPRESSIONS for content in FORMATS]
     contents += [compress(CSV[:9]) + compress(CSV[9:]) for compress in COMPRESSIONS[:2]]
-    loader.ingest(*(loader.write(f"file{number}", content) for number, content in enumerate(contents)))
+    loader.ingest(*(loader.write(f"file{number}", content) for number, content in enumerate(contents)), "--again")
     assert loader.columns() == {"id": [1, 2] * 14, "px": [0.25, 0.5] * 14}
 
 
@@ -88,11 +88,11 @@ def test_truncated_or_corrupt_archive_loads_nothing(offline):
 def test_standard_input_and_named_pipes(loader):
     loader.create(id=INTEGER, px=NUMBER)
     for content in (CSV, gzip.compress(NDJSON), zipped({"a": FORMATS[2]})):
-        loader.ingest("-", given=content)
+        loader.ingest("-", "--again", given=content)
     loader.refuse("-", given=CSV + b"3,\n", says=["row 3 of standard input", '"px"'])
     os.mkfifo(loader.home / "pipe")
     threading.Thread(target=loader.write, args=("pipe", FORMATS[2]), daemon=True).start()
-    loader.ingest("pipe")
+    loader.ingest("pipe", "--again")
     assert loader.columns()["id"] == [1, 2] * 4
 
 

@@ -368,6 +368,9 @@ impl Authenticator {
                 // Invalid tickets do not count as failures: tickets cannot be guessed, and any web page could otherwise
                 // get its visitors blocked.
                 CredentialCacheLookupResult::Ticket(ticket) => {
+                    if let Some(secret) = self.group_secret() {
+                        group_tickets::learn_issuer(secret, &ticket).await;
+                    }
                     let found =
                         (head.for_websocket || head.for_event_stream).then(|| self.0.redeem(&ticket, head)).flatten();
                     return found.map_or(rejected, AuthOutcome::Principal);
@@ -414,13 +417,29 @@ impl Authenticator {
         self.0.event_stream_tickets.renew(ticket, principal, Instant::now());
     }
 
+    /// Signs the identity of a ticket's `principal` for the node to which its event stream is forwarded. Returns `None`
+    /// without replication.
+    #[must_use]
+    pub fn seal_ticket_holder(&self, principal: &Principal) -> Option<String> {
+        group_tickets::issue(self.group_secret()?, principal, SystemTime::now())
+    }
+
+    /// Renews `ticket` for the result of another node's [`Self::seal_ticket_holder`]. The caller must have verified that a
+    /// node of the group has just sent both.
+    pub fn adopt_ticket(&self, ticket: EventStreamTicket, sealed_holder: &str) {
+        if let Some(holder) = self.group_secret().and_then(|secret| group_tickets::principal_of(secret, sealed_holder))
+        {
+            self.renew_ticket(ticket, &holder);
+        }
+    }
+
     /// Returns the number of tickets that can reopen an event stream.
     #[must_use]
     pub fn event_stream_tickets(&self) -> usize {
         self.0.event_stream_tickets.count(Instant::now())
     }
 
-    /// Sets the secret of a replicated broker, with which its nodes accept each other's tickets and forwarded requests.
+    /// Sets the seed of the key with which this node of a replicated broker signs tickets and forwarded requests.
     /// Later calls do nothing.
     pub fn set_group_secret(&self, secret: &[u8; 32]) {
         self.0.group_secret.get_or_init(|| GroupSecret::new(secret));
@@ -588,7 +607,8 @@ impl AuthenticatorInner {
         if self.is_delegating {
             return Some(principal);
         }
-        self.policy()?.revalidate(&principal, SystemTime::now())
+        let current = self.policy()?.revalidate(&principal, SystemTime::now())?;
+        Some(current.with_authorization(principal.authorization()))
     }
 
     fn count_failure(&self, head: &AuthRequestHead<'_>) {

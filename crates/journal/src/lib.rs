@@ -140,7 +140,7 @@ pub use read::row_reader::{JournalRowReader, end_offset_if_closed};
 pub use read::source::{PendingPage, ReplaySource};
 pub use replication::apply::{AppliedChanges, LogApplyStep, LogRecord};
 pub use replication::body::body_sequence;
-pub use replication::checkpoint::{CheckpointStream, CheckpointSummary, export_checkpoint};
+pub use replication::checkpoint::{CheckpointSummary, export_checkpoint};
 pub use replication::commit_log::{CommitLog, CommitLogError, JournalHalt, ReplicationMonitor};
 pub use replication::state::{LogPosition, MetadataNotice, PublishedEnd, ReplicationState};
 pub use settings::JournalSettings;
@@ -150,6 +150,7 @@ pub use storage::high_watermark::{HIGH_WATERMARK_FILE, LostAcknowledgedOffsetRan
 pub use storage::loads::LoadRecord;
 pub use storage::publisher_state::{IdempotencyReceiptRecord, PublisherMarkRecord, PublisherState, ValidatorRecord};
 pub use storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotentRequestKind};
+pub use storage::rollback::JournalFormat;
 pub use storage::root_lock::{DataRootLock, ROOT_LOCK_FILE, ReservedDataRoot, is_file_locked};
 pub use unique::{KeyHash, UniqueKeyFilter};
 pub use vfs::fatal::StorageFaultWatch;

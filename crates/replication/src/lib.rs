@@ -9,6 +9,7 @@
 //! | Create or open a group | [`Group::open`], [`check_conditional_writes`] |
 //! | Read the log and claim it | [`Group::follow`], [`Follower`] |
 //! | Append | [`Leader`] |
+//! | Give way to a healthier node | [`Fitness`], [`Leader::heartbeat`], [`Follower::set_fitness`] |
 //! | Bound the log | [`Leader::begin_checkpoint`], [`Group::commit_checkpoint`], [`Group::trim`] |
 //! | Run on other stores and clocks | [`Group::open_with`], [`SlotStore`], [`ObjectStore`], [`Environment`] |
 //!
@@ -50,24 +51,27 @@ mod checkpoint;
 mod envelope;
 mod environment;
 mod error;
+mod fitness;
 mod follower;
 mod group;
+mod key_wrapping;
 mod keys;
 mod leader;
 mod race_check;
 mod record;
-mod secret;
 mod settings;
+mod signers;
 mod store;
 
 pub use checkpoint::{Checkpoint, CheckpointTicket, UploadedCheckpoint};
 pub use environment::Environment;
 pub use error::ReplicationError;
+pub use fitness::Fitness;
 pub use follower::{ClaimOutcome, Follower};
 pub use group::Group;
 pub use leader::Leader;
 pub use race_check::check_conditional_writes;
 pub use record::{LogPosition, NodeIdentity, Record, RecordContent};
-pub use secret::read_or_create_secret;
-pub use settings::{LogBackend, LogSettings};
-pub use store::{BucketSlotStore, ObjectStore, SlotStore};
+pub use settings::{EtcdAccess, LogBackend, LogSettings};
+pub use signers::SignerList;
+pub use store::{BucketSlotStore, EtcdMemberState, ObjectStore, SlotStore, inspect_etcd};

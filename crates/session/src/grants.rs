@@ -182,6 +182,17 @@ impl PubSubSessionHandler {
             if publish || self.streams.find(&stream).is_none() {
                 return UpgradeDecision::HandOff;
             }
+            // Without a policy, a ticket is the upstream server's, and a subscriber needs none.
+            if !self.context.authenticator.has_policy() {
+                head.target = without_ticket(&head.target);
+            }
+        }
+        if self.context.node.get().is_replicated() {
+            // The router lets the request wait if a new leader has yet to take over the stream.
+            let (stream, _) = target_access(&head.target);
+            if self.streams.find(&stream).map_or(self.streams.is_reserved(&stream), |stream| stream.is_replica) {
+                return UpgradeDecision::HandOff;
+            }
         }
         if let Some(is_foreign) = &self.context.is_foreign_stream {
             let path = head.target.split(|byte| *byte == b'?').next().unwrap_or_default();

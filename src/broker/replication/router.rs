@@ -1,17 +1,18 @@
 //! Decides which requests a follower serves itself: subscriptions whose rows are in its journal.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use streamcast_api::{RequestRouter, Route, RoutedRequest};
-use streamcast_journal::{AdminJob, JobSender, ReaderPoolHandle, WriterJob};
+use streamcast_journal::ReaderPoolHandle;
 use streamcast_proto::{
     OffsetQueryParam, ReplayDecision, ReplayStartPosition, ReplayStartRequest, RequestTarget, is_internal_stream,
 };
 use streamcast_session::{SharedServedStreams, load_end_offset};
-use tokio::sync::{Mutex, oneshot};
+use streamcast_streams::TakeoverQueue;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::state::ReplicationState;
@@ -27,9 +28,7 @@ pub(crate) struct NodeRouter {
     state: Arc<ReplicationState>,
     table: Arc<SharedServedStreams>,
     readers: ReaderPoolHandle,
-    jobs: JobSender,
-    /// Start of the last successful leadership check. Locked during a check, so that waiting requests share the next.
-    confirmed_at: Mutex<Option<Instant>>,
+    takeovers: Arc<TakeoverQueue>,
 }
 
 impl RequestRouter for NodeRouter {
@@ -38,16 +37,8 @@ impl RequestRouter for NodeRouter {
     }
 
     fn confirm_leadership(&self) -> BoxFuture<'_, bool> {
-        async move {
-            // A follower refuses only requests that any node would.
-            self.state.is_async()
-                || self.state.node().is_follower()
-                || tokio::select! {
-                    is_leader = self.check_leadership() => is_leader,
-                    () = self.state.log_unavailable() => false,
-                }
-        }
-        .boxed()
+        // A follower refuses only requests that any node would.
+        async move { self.state.node().is_follower() || self.state.confirm_leadership().await }.boxed()
     }
 }
 
@@ -56,22 +47,9 @@ impl NodeRouter {
         state: Arc<ReplicationState>,
         table: Arc<SharedServedStreams>,
         readers: ReaderPoolHandle,
-        jobs: JobSender,
+        takeovers: Arc<TakeoverQueue>,
     ) -> Self {
-        Self { state, table, readers, jobs, confirmed_at: Mutex::default() }
-    }
-
-    async fn check_leadership(&self) -> bool {
-        let requested_at = Some(Instant::now());
-        let mut confirmed_at = self.confirmed_at.lock().await;
-        if *confirmed_at > requested_at {
-            return true;
-        }
-        let (started_at, (reply, result)) = (Instant::now(), oneshot::channel());
-        let check = AdminJob::task(move |writer| drop(reply.send(writer.confirm_leadership())));
-        let is_leader = self.jobs.send(WriterJob::Admin(check)).is_ok() && matches!(result.await, Ok(Ok(())));
-        *confirmed_at = is_leader.then_some(started_at);
-        is_leader
+        Self { state, table, readers, takeovers }
     }
 
     async fn decide(&self, request: RoutedRequest<'_>) -> Route {
@@ -83,7 +61,23 @@ impl NodeRouter {
         }
         // A client that is refused backs off for longer than an election takes, so wait while one is likely.
         let decided = timeout(LEADER_WAIT, self.state.news.wait_for(|| self.current_route(false))).await;
-        decided.ok().or_else(|| self.current_route(true)).unwrap_or(Route::Unavailable)
+        match (decided.ok().or_else(|| self.current_route(true)), request) {
+            (Some(Route::Local), RoutedRequest::WebSocket(target)) => self.route_after_takeover(target).await,
+            (route, _) => route.unwrap_or(Route::Unavailable),
+        }
+    }
+
+    /// Lets a WebSocket wait until this leader has taken over its stream, unless the replica can serve it.
+    async fn route_after_takeover(&self, target: &RequestTarget) -> Route {
+        let is_writable = || self.table.current().find(&target.name).is_some_and(|it| !it.is_read_only_replica());
+        if !self.takeovers.contains(&target.name)
+            || (target.publish && is_writable())
+            || self.has_rows_for(target).await
+        {
+            return Route::Local;
+        }
+        self.takeovers.wait(Some(&target.name)).await;
+        if self.takeovers.contains(&target.name) { Route::Unavailable } else { Route::Local }
     }
 
     /// Returns `None` if no leader is known, or if its heartbeats are overdue and `accepts_silent` is false.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamcast_config::{BrokerConfig, ReplicationConfig, ReplicationMode};
+use streamcast_config::{BrokerConfig, DiskConfig, ReplicationConfig, ReplicationMode};
 use streamcast_journal::{Journal, JournalAccess as _, JournalSettings, open_journal};
 use streamcast_lake::{GroupMembership, MetadataStore, TableLocations as _, root_identity};
 use streamcast_proto::DiagnosticDisplayExt as _;
@@ -18,8 +18,9 @@ use streamcast_streams::{open_data_root, store_config};
 use streamcast_sys::{ProcessState, ThreadCpuAssignment, failpoint, try_pin_current_thread};
 use tokio::runtime::Runtime;
 
-use super::checkpointer::CHECKPOINT_FILE;
+use super::checkpointer::{CHECKPOINT_FILE, track_floor};
 use super::error::NodeError;
+use super::fitness;
 use super::follower::UnappliedRecords;
 use super::identity::{self, AdvertisedUrls};
 use super::node::ReplicationNode;
@@ -78,6 +79,7 @@ pub(crate) fn open_replicated_journal(
     let client = ObjectStoreClient::new(store_config(config));
     let expected = known.map(|id| id.parse().unwrap_or_default());
     let group = runtime.block_on(Group::open(client, &replication.url, &backend, log_settings, expected))?;
+    runtime.block_on(group.unlock_keys(replication.log_key_file.as_deref()))?;
     let mut membership =
         GroupMembership { url: replication.url.clone(), group: group.id().to_string(), ..stored.unwrap_or_default() };
     if is_joining {
@@ -94,6 +96,7 @@ pub(crate) fn open_replicated_journal(
         group: &group,
         membership,
         urls: options.urls,
+        disk: config.disk,
         may_follow,
         claims_from: Instant::now() + delay,
     };
@@ -110,7 +113,11 @@ pub(crate) fn open_replicated_journal(
         membership.write(&root)?;
         journal.join_group(&membership.group)?;
     }
-    let mut node = ReplicationNode::new((runtime, group), membership, Arc::new(state), &journal, plan);
+    let state = Arc::new(state);
+    if matches!((&role, &replication.mode), (StartupRole::Follower(_), ReplicationMode::Etcd(_))) {
+        runtime.spawn(track_floor(group.clone(), Arc::clone(&state)));
+    }
+    let mut node = ReplicationNode::new((runtime, group), membership, state, &journal, plan);
     match role {
         StartupRole::Leader { leader, .. } => {
             let log = node.lead(leader, &journal)?;
@@ -122,9 +129,9 @@ pub(crate) fn open_replicated_journal(
 }
 
 fn log_settings(config: &ReplicationConfig) -> (LogBackend, LogSettings) {
-    let (backend, defaults) = match &config.mode {
-        ReplicationMode::Etcd(endpoints) => (LogBackend::Etcd { endpoints: endpoints.clone() }, LogSettings::ETCD),
-        ReplicationMode::Async | ReplicationMode::Bucket => (LogBackend::Bucket, LogSettings::BUCKET),
+    let (backend, defaults) = match identity::etcd_access(config) {
+        Some(access) => (LogBackend::Etcd(access), LogSettings::ETCD),
+        None => (LogBackend::Bucket, LogSettings::BUCKET),
     };
     let claim_after = config.takeover_after.unwrap_or(defaults.claim_after);
     let settings = LogSettings {
@@ -161,6 +168,7 @@ struct Candidate<'a> {
     group: &'a Group,
     membership: GroupMembership,
     urls: AdvertisedUrls,
+    disk: DiskConfig,
     may_follow: bool,
     claims_from: Instant,
 }
@@ -266,6 +274,7 @@ impl Candidate<'_> {
                 tracing::info!(leader = identity::name_of(leader), epoch = follower.epoch(), "following the leader");
                 return Ok(StartupRole::Follower(follower));
             }
+            follower.set_fitness(fitness::of_disk(journal.root(), self.disk));
             if !follower.may_claim() || Instant::now() < self.claims_from {
                 if let Some(leader) = other.map(identity::name_of)
                     && std::mem::replace(&mut read.reported_epoch, follower.epoch()) != follower.epoch()

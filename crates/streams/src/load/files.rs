@@ -1,7 +1,5 @@
 //! Reads the files of a load, and repeats the load until its outcome is known.
 
-use std::fs::File;
-use std::io::{self, BufRead as _, BufReader};
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -102,7 +100,7 @@ pub fn load_files<T: LoadTarget>(
     load: &FileLoad<'_>,
     progress: &mut dyn FnMut(LoadProgress) -> ControlFlow<()>,
 ) -> Result<LoadReport, LoadFailure<T::Error>> {
-    let inputs = load.files.iter().map(describe).collect::<Result<_, _>>();
+    let inputs = load.files.iter().map(|file| describe(file, load)).collect::<Result<_, _>>();
     let args = LoadArgs {
         stream: load.stream.name.to_owned(),
         stream_id: load.stream.stream_id.map(str::to_owned),
@@ -133,19 +131,14 @@ pub fn load_files<T: LoadTarget>(
     }
 }
 
-fn describe(file: &InputFile) -> Result<LoadInput, IngestError> {
-    let digest = || {
-        let mut reader = BufReader::with_capacity(256 << 10, File::open(file.content_path())?);
-        let mut hasher = Sha256::new();
-        while let bytes @ [_, ..] = reader.fill_buf()? {
-            hasher.update(bytes);
-            let length = bytes.len();
-            reader.consume(length);
-        }
-        io::Result::Ok(HEXLOWER.encode(&hasher.finalize()))
+fn describe(file: &InputFile, load: &FileLoad<'_>) -> Result<LoadInput, IngestError> {
+    let lines = load.options.skip_lines.iter().flat_map(|lines| [*lines.start(), *lines.end()]);
+    let omitted: Vec<u8> = lines.chain([load.skip_rows]).flat_map(u64::to_le_bytes).collect();
+    let part = match omitted.iter().all(|byte| *byte == 0) {
+        true => String::new(),
+        false => format!("+{}", HEXLOWER.encode(&Sha256::digest(omitted)[..8])),
     };
-    let digest = digest().map_err(|source| IngestError::Io { action: "read", path: file.name().to_owned(), source })?;
-    Ok(LoadInput { name: file.name().display().to_string(), digest })
+    Ok(LoadInput { name: file.name().display().to_string(), digest: file.digest()? + &part })
 }
 
 /// The state that the attempts of one load share. Their error is `None` after a cancellation.

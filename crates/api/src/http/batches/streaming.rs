@@ -35,7 +35,8 @@ const CURSOR_HEADER: HeaderName = HeaderName::from_static("streamcast-cursor");
 /// Media type of an Arrow IPC stream.
 pub(crate) const ARROW_MEDIA_TYPE: &str = "application/vnd.apache.arrow.stream";
 
-const EVENT_STREAM_MEDIA_TYPE: &str = "text/event-stream";
+/// Media type of server-sent events.
+pub(crate) const EVENT_STREAM_MEDIA_TYPE: &str = "text/event-stream";
 
 /// Interval of keep-alive comments on an idle event stream.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
@@ -106,7 +107,6 @@ pub(crate) async fn events(
     read_request: ReadRequest,
     filter: Option<&str>,
     start_format: Option<StartCursorFormat>,
-    skips_backfills: bool,
 ) -> HandlerResult {
     // The server-sent events response starts with a preamble, so that the client sees at once that the connection is
     // open.
@@ -129,7 +129,7 @@ pub(crate) async fn events(
         snapshot = Some((reader, Bytes::from(last_event)));
         (read_request.after, read_request.bound) = (Some(end), None);
     }
-    let read = StreamingRead::follow(Arc::clone(&request.service), stream, read_request, skips_backfills).await?;
+    let read = StreamingRead::follow(Arc::clone(&request.service), stream, read_request).await?;
     request.caller.renew_ticket();
     let preamble = stream::once(async { Ok(Bytes::from(preamble)) });
     let registration = request.activity.clone().map(|connection| {

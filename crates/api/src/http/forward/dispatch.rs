@@ -3,22 +3,24 @@
 use std::ops::ControlFlow;
 
 use axum::body::Body;
-use axum::http::{Request, Response, StatusCode};
-use streamcast_auth::without_ticket;
+use axum::http::{Method, Request, Response, StatusCode};
+use streamcast_auth::{EventStreamTicket, without_ticket};
 use streamcast_proto::{parse_target, percent_decode};
 use streamcast_streams::uuid_from_id;
 
 use super::client::OriginalClient;
 use super::error::ForwardError;
+use super::revocation::EdgeAuthorization;
 use crate::admin::ADMIN_API_PREFIX;
 use crate::admin::transport::MAX_BODY_BYTES;
+use crate::http::auth::caller::{AuthenticatedHttpCaller, request_head};
 use crate::http::batches::BATCH_API_PREFIX;
 use crate::http::body::read_body;
 use crate::http::connection::drain::DrainableBody;
 use crate::http::connection::upgrade::WebSocketUpgradeRejection;
 use crate::http::iceberg_catalog;
 use crate::http::response::{not_found, text};
-use crate::http::routes::HttpRequestDispatcher;
+use crate::http::routes::{HttpRequestDispatcher, TICKETS_PATH};
 use crate::http::routing::{Route, RoutedRequest};
 use crate::query::QUERY_PATH;
 
@@ -26,9 +28,9 @@ impl HttpRequestDispatcher {
     /// Answers a network request that this node does not serve in the usual way, or else hands it back.
     pub(crate) async fn route(
         &self,
-        request: Request<DrainableBody>,
+        mut request: Request<DrainableBody>,
     ) -> ControlFlow<Response<Body>, Request<DrainableBody>> {
-        let client = OriginalClient::of(&request, &self.settings.authenticator);
+        let mut client = OriginalClient::of(&request, &self.settings.authenticator);
         if client.socket_principal.is_some() {
             return ControlFlow::Break(self.respond_to_operator(request.map(Body::new), client).await);
         }
@@ -39,7 +41,20 @@ impl HttpRequestDispatcher {
         if matches!(route, Route::Local) {
             return ControlFlow::Continue(request);
         }
+        client.ticket_holder = self.hold_ticket(&mut request).await;
         ControlFlow::Break(self.forward(request.map(Body::new), &client, route).await)
+    }
+
+    /// Keeps the ticket of an event stream valid on this node while another serves it, so that the stream can reopen
+    /// after a failover. Returns the sealed identity of its holder, whom a new leader does not know.
+    async fn hold_ticket(&self, request: &mut Request<DrainableBody>) -> Option<String> {
+        EventStreamTicket::of(&request_head(request))?;
+        let caller = AuthenticatedHttpCaller::authenticate(&self.settings, request).await.ok()?;
+        caller.renew_ticket();
+        let holder = self.settings.authenticator.seal_ticket_holder(caller.principal());
+        // The serving node checks the grants.
+        request.extensions_mut().insert(EdgeAuthorization { caller, actions: &[], stream: None });
+        holder
     }
 
     /// Replaces a refusal that depends on the streams with 503, unless this node still leads. WebSockets and admin
@@ -89,11 +104,13 @@ impl HttpRequestDispatcher {
     pub(super) fn choose_route<B>(&self, request: &Request<B>) -> impl Future<Output = Route> + use<'_, B> {
         let (label, uri) = (self.route_label(request), request.uri().clone());
         let is_valid_upgrade = WebSocketUpgradeRejection::of(request).is_some();
+        let is_read = reads_streams(label, request.method(), uri.path());
         async move {
             let Some(router) = &self.settings.router else { return Route::Local };
             match label {
                 _ if is_always_local(label) => Route::Local,
                 "admin" if uri.path().strip_prefix(ADMIN_API_PREFIX) == Some("status") => Route::Local,
+                "access" if self.is_edge() && uri.path() == TICKETS_PATH => router.route(RoutedRequest::Ticket).await,
                 // Every node refuses a malformed upgrade in the same way.
                 "websocket" => {
                     let target = uri.path_and_query().map_or("/", |target| target.as_str());
@@ -102,7 +119,11 @@ impl HttpRequestDispatcher {
                         _ => Route::Local,
                     }
                 }
-                _ => router.route(RoutedRequest::Http(named_stream(uri.path()).as_deref())).await,
+                _ => match router.route(RoutedRequest::Http(named_stream(uri.path()).as_deref())).await {
+                    // A leader that was replaced without knowing it lacks the rows that its successor has acknowledged.
+                    Route::Local if is_read && !router.confirm_leadership().await => Route::Unavailable,
+                    route => route,
+                },
             }
         }
     }
@@ -137,6 +158,18 @@ impl HttpRequestDispatcher {
 
 fn is_always_local(label: &str) -> bool {
     matches!(label, "healthz" | "readyz" | "metrics" | "console" | "other")
+}
+
+/// Whether a request can succeed without a commit, and its answer must reflect every earlier acknowledgement.
+fn reads_streams(label: &str, method: &Method, path: &str) -> bool {
+    match label {
+        "query" => true,
+        "batches" | "iceberg" | "control" => matches!(*method, Method::GET | Method::HEAD),
+        "admin" => {
+            matches!(path.strip_prefix(ADMIN_API_PREFIX), Some("streams" | "show" | "publishers" | "flush" | "backup"))
+        }
+        _ => false,
+    }
 }
 
 /// Returns the name of the stream that a request to the batch API or the Iceberg catalog addresses. The control and
