@@ -57,6 +57,11 @@ async fn sync_copy(
     context: &Arc<SharedMaintenanceResources>,
     stream: &Arc<StreamMaintenanceState>,
 ) -> Result<(), MaintenanceError> {
+    // The check below passes while the volume is unmounted. Mounting it before the write would let a stale data root
+    // overwrite the copy.
+    if stream.is_local() && !stream.is_verified() {
+        context.store.check_available(&stream.location)?;
+    }
     check_before_metadata_write(context, stream).await?;
     let limits = stream.bucket().map(|bucket| context.bucket_limits(bucket));
     let _permit = OptionFuture::from(limits.as_ref().map(|limits| limits.metadata_syncs.acquire())).await;
