@@ -66,6 +66,22 @@ class Control(BrokerPage):
             expect(state).to_have_text("retired")
             expect(page.locator("#migrate-status")).to_have_text("A retired stream cannot be migrated.")
 
+    def test_serving_buttons_wait_for_the_declaration(self):
+        with self.page("/create") as page:
+            self.create(page, "slow", declare=True)
+            self.open_tab(page, "Settings")
+            expect(page.locator("#serving-stop")).to_be_enabled()
+            self.go(page, "/streams")
+            held = []
+            page.route("**/control/v1/streams/slow", lambda route: held.append(route))
+            with page.expect_request("**/control/v1/streams/slow"):
+                self.go(page, "/streams/slow/settings")
+            expect(page.locator("#serving")).to_be_visible()
+            self.assertEqual(page.locator("#serving button:enabled").count(), 0)
+            self.assertEqual(page.locator("#serving-details").inner_text(), "")
+            held[0].continue_()
+            expect(page.locator("#serving-stop")).to_be_enabled()
+
     def test_tail_follows_migration_and_recreation(self):
         self.broker.admin("create", stream="only", schema=SCHEMA)
         self.broker.insert("only", [{"id": 1, "note": "first"}] * 300)

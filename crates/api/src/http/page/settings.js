@@ -62,6 +62,7 @@ class ServingForm {
   reset() {
     Object.assign(this, { view: null, error: "" });
     byId("serving").hidden = true;
+    this.render();
   }
 
   async show(info, isCurrent) {
