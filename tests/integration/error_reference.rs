@@ -9,7 +9,8 @@ use std::path::Path;
 use crate::rust_sources::{REPOSITORY, read_sources};
 
 const PAGE: &str = "docs/reference/error-codes.md";
-const MAX_WORDS: usize = 5_000;
+/// Applies to each help text, because the page grows with the number of codes.
+const MAX_WORDS: usize = 45;
 
 const INTRODUCTION: &str = "\
 # Error codes
@@ -109,9 +110,11 @@ fn error_reference_is_up_to_date() {
     let entries = sources.iter().flat_map(|source| parse_entries(&source.production_lines().join("\n")));
     let index = index_by_code(entries).expect("each code must have one help text");
     assert!(index.contains_key("memlock_limit"), "the scan missed a known code");
+    for (code, help) in &index {
+        let words = help.as_deref().unwrap_or_default().split_whitespace().count();
+        assert!(words <= MAX_WORDS, "the help text of {code} has {words} words; shorten it");
+    }
     let page = render(&index);
-    let words = page.split_whitespace().count();
-    assert!(words <= MAX_WORDS, "{PAGE} has {words} words; shorten the help texts");
     let path = Path::new(REPOSITORY).join(PAGE);
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(&path, &page).expect("writable page");

@@ -89,7 +89,6 @@ pub(super) fn start_http(
     };
     let settings = HttpSettings {
         stats_path: config.stats.path().map(str::to_owned),
-        node: Arc::clone(&process.node),
         registry: registry.clone(),
         has_control_listener: config.control_listen.is_some(),
         batches: services.map(|services| Arc::clone(&services.streams)),

@@ -8,7 +8,6 @@ use streamcast_auth::{Authenticator, QuotaAccount, QuotaPermit, WebSocketAuthori
 use streamcast_session::{EstablishedTlsSession, ReloadableTlsConfig};
 use streamcast_shards::ConnectionLimit;
 use streamcast_streams::{StreamRegistry, StreamRegistrySettings, StreamService};
-use streamcast_sys::{NodeStatus, Watched};
 
 use super::host::HostHttpSettings;
 use super::routing::RequestRouter;
@@ -51,8 +50,6 @@ pub struct HttpSettings {
     pub limits: HttpLimits,
     /// Verifies the credentials of incoming HTTP requests.
     pub authenticator: Authenticator,
-    /// The role of this node, on which `/readyz` depends.
-    pub node: Arc<Watched<NodeStatus>>,
     /// The stream registry behind `/control/v1`.
     pub registry: StreamRegistry,
     /// If true, `/control/v1`, `/v1/admin` and `/openapi.json` are served only on the listener passed to
@@ -91,7 +88,6 @@ impl HttpSettings {
             console: true,
             limits: HttpLimits::default(),
             authenticator: Authenticator::public(),
-            node: Arc::default(),
             registry: StreamRegistry::disabled(StreamRegistrySettings::new(1 << 20)),
             has_control_listener: false,
             batches: None,
