@@ -44,7 +44,7 @@ const CONFINED: &[(&[&str], &[&str])] = &[
     (&["utoipa"], &["api", "auth", "streams"]),
     (&["hyper", "hyper-util", "http-body-util", "tokio-tungstenite"], &["api", "client", "store"]),
     (&["reqwest"], &["auth", "client", "store", "replication"]),
-    (&["rustls", "tokio-rustls"], &["sys", "auth", "client", "store", "session", "api", "perf"]),
+    (&["rustls", "tokio-rustls"], &["sys", "auth", "client", "store", "replication", "session", "api", "perf"]),
     (&["datafusion", "datafusion-functions-aggregate-common"], &["query"]),
     (
         &["tokio"],

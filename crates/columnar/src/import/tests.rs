@@ -91,6 +91,9 @@ proptest! {
         let time = DateTime::from_timestamp_secs(seconds).expect("a time");
         match micros(&time.format(&format!("{date}{clock}")).to_string()) {
             Ok(found) => prop_assert_eq!(found, time.timestamp_micros()),
+            Err(reason) if date.ends_with("%y") && time.format("%Y").to_string().as_str() >= "2060" => {
+                prop_assert!(reason.contains("--first-year") || reason.contains("the day or the month first"), "{reason}");
+            }
             Err(reason) => prop_assert!(date.contains('/') && reason.contains("the day or the month first"), "{reason}"),
         }
     }

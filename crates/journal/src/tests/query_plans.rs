@@ -13,6 +13,7 @@ const MAY_SCAN: &[&str] = &[
     "SELECT name FROM streams",
     "FROM declarations ORDER BY name",
     "FROM sqlite_schema",
+    "FROM pragma_table_info",
     "FROM streams ORDER BY id",
     "stream, version, source FROM validators",
     "FROM offset_batch_ids",

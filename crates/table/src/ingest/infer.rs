@@ -574,11 +574,14 @@ mod tests {
         }
 
         #[test]
-        fn ndjson_loads_with_its_inferred_schema(
+        fn ndjson_loads_with_its_inferred_schema_or_has_an_invalid_time(
             values in prop_oneof![cells("-?[1-9][0-9]{0,18}(\\.[0-9]{1,9})?|null"), cells(&format!("\"({NUMBER}|{TIME})\"|null"))],
         ) {
             let text: String = values.iter().map(|value| format!("{{\"a\":{value},\"b\":[{{\"c\":{value}}}]}}\n")).collect();
-            prop_assert_eq!(infer_and_load(&text)?, values.len());
+            match infer_and_load(&text) {
+                Ok(rows) => prop_assert_eq!(rows, values.len()),
+                Err(error) => prop_assert!(error.to_string().contains("has times, but also this value; pass --"), "{error}"),
+            }
         }
     }
 }
