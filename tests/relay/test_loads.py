@@ -22,3 +22,16 @@ class LoadTests(RelayTestCase):
         for peers, expected in (live, range(5000, 5005)), (resumed, range(2, 5005)):
             for peer in peers:
                 self.assertEqual([json.loads(frame)[0] for frame in await take(peer, len(expected))], list(expected))
+
+    async def test_a_relay_knows_the_backfills_from_before_its_subscription(self):
+        origin = await self.origin()
+        for number in 1, 3, 5:
+            await self.publish(origin, number, 1)
+            file = origin.home / "rows.ndjson"
+            file.write_text(row(number + 1))
+            await in_thread(origin.tool, "ingest", "r", str(file), "--backfill")
+        await self.publish(origin, 7, 1)
+        middle = await self.relay(origin)
+        for server in await self.relay(middle), middle:
+            for query, expected in ("?offset=1&backfills=false", [1, 3, 5, 7]), ("?offset=1", list(range(1, 8))):
+                self.assertEqual([json.loads(frame)[0] for frame in await self.frames_of(server, len(expected), query)], expected)

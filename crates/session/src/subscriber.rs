@@ -390,7 +390,12 @@ impl PubSubSessionHandler {
         };
         let (selector, index, wants_progress) =
             (session.selector.clone(), session.stream.index, session.wants_progress);
+        // A relay replays rows from before its subscription too, so it needs their backfills.
+        let earlier = (wants_progress && replay.is_none()).then(|| session.stream.shared.backfills.all());
         greeting.queue(engine, id, is_resumed);
+        for backfill in earlier.into_iter().flatten() {
+            self.send_progress(engine, id, Some(backfill));
+        }
         if wants_progress {
             self.send_progress(engine, id, None);
         }

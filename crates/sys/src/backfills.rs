@@ -24,6 +24,12 @@ impl BackfillRanges {
         ranges.get(ranges.partition_point(|range| range.end <= offset)).cloned()
     }
 
+    /// Returns all ranges.
+    #[must_use]
+    pub fn all(&self) -> Vec<Range<i64>> {
+        self.0.load().to_vec()
+    }
+
     /// Returns the number of their offsets from `offset` on.
     #[must_use]
     pub fn count_from(&self, offset: i64) -> u64 {

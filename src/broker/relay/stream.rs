@@ -71,6 +71,7 @@ impl RelayedStream {
         if let Some((rows_end, end)) = progress.rows_end.zip(progress.end_offset) {
             shared.note_erased_tail(rows_end, end);
         }
+        connection.earlier_backfills.iter().for_each(|backfill| shared.backfills.add(backfill.clone()));
         let mut declared = StreamConfig::new(name, None);
         declared.limits.max_backlog_frames = group.config.max_backlog_frames;
         (declared.slow, declared.group_commit, declared.max_replay) = (group.config.slow, greeting.group_commit, None);

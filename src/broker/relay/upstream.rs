@@ -1,5 +1,6 @@
 //! Connections to the upstream servers of one `[[relay]]` section.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -167,11 +168,16 @@ impl UpstreamGroup {
         let address = self.address(server, stream, request.range).await?;
         let offset = request.offset.map(i64::unsigned_abs);
         let mut inner = SubscriberConnection::open(&address, &self.options, offset, request.filter).await?;
-        let SubscriberMessage::Progress(progress) = inner.next_message().await? else {
-            return Err(UpstreamError::unavailable("no progress message follows the greeting"));
+        let mut earlier_backfills = Vec::new();
+        let progress = loop {
+            let SubscriberMessage::Progress(progress) = inner.next_message().await? else {
+                return Err(UpstreamError::unavailable("no progress message follows the greeting"));
+            };
+            let Some((start, end)) = progress.backfill else { break progress };
+            earlier_backfills.push(start..end);
         };
         let max_silence = (self.config.upstream.len() > 1).then(|| self.max_silence());
-        Ok(UpstreamConnection { inner, server, progress, timeout: self.config.timeout, max_silence })
+        Ok(UpstreamConnection { inner, server, progress, earlier_backfills, timeout: self.config.timeout, max_silence })
     }
 
     async fn address(&self, server: usize, stream: &str, range: RangeParams) -> Result<StreamAddress, UpstreamError> {
@@ -221,6 +227,8 @@ pub(super) struct UpstreamConnection {
     pub server: usize,
     /// The latest progress message.
     pub progress: StreamProgress,
+    /// The stream's backfills at the time of the greeting, if the subscription has no start.
+    pub earlier_backfills: Vec<Range<i64>>,
     timeout: Duration,
     /// Set if there is another server to try when this one is cut off from the origin.
     max_silence: Option<Duration>,
