@@ -119,15 +119,14 @@ pub(crate) fn finish_with_watchdog(
 }
 
 /// Returns the journal ids of the streams that a shutdown leaves unflushed, so that its time does not grow with their
-/// number. Of the streams whose rows are no safer in their tables than in the journal, it flushes only the
-/// `max_flush_streams` that have waited longest. Those are the streams with tables in the data root, or with replication.
+/// number. Of the streams whose tables are in the data root, it flushes only the `max_flush_streams` that have waited
+/// longest. Other tables may be restored elsewhere, and must be complete.
 fn postponed_flushes(context: &SharedMaintenanceResources) -> HashSet<u32> {
-    let is_replicated = context.is_replicated();
     let mut streams = context.all_streams();
     streams.retain(|stream| {
         let lake = &stream.shared.lake;
         let has_rows = stream.has_unsealed() || lake.published_end() < lake.sealed_end();
-        let is_optional = is_replicated || stream.ownership.as_ref().is_some_and(|it| !it.claim.is_external);
+        let is_optional = stream.ownership.as_ref().is_some_and(|it| !it.claim.is_external);
         stream.settings.maintain && has_rows && is_optional
     });
     streams.sort_by_cached_key(|stream| stream.shared.lake.unpublished_since_us.load(Acquire));
