@@ -42,6 +42,23 @@ class ProgressCase(FollowerCase):
         await eventually(lambda: readiness(node) == status, f"/readyz does not say {status}")
 
 
+class SlowBucketTests(ProgressCase):
+    async def test_an_append_that_outlasts_its_timeout_is_not_abandoned(self):
+        proxy = self.proxy()
+        node = await self.member("a", proxy)
+        # Without reads, only the first attempt can succeed. On a busy machine it may be too late even so.
+        for number in range(1, 9):
+            proxy.fail("stall", "PUT", "/log/", seconds=2.1)
+            proxy.fail("hold", "GET", "/log/")
+            inserted = asyncio.create_task(self.insert(node, number))
+            done, _ = await asyncio.wait([inserted], timeout=15)
+            proxy.heal()
+            await inserted
+            if done:
+                break
+        self.assertTrue(done)
+
+
 class BrokenDiskTests(ProgressCase):
     async def assert_gives_way(self, fault: str, status: str) -> None:
         (first, disk), (second, _) = await self.faulty_member("a"), await self.faulty_member("b")
@@ -65,6 +82,14 @@ class BrokenDiskTests(ProgressCase):
 
     async def test_a_leader_whose_writes_fail_gives_way(self):
         await self.assert_gives_way("failing_writes", "commit_failing")
+
+    async def test_a_hung_leader_is_replaced_while_its_writer_is_idle(self):
+        (first, disk), (second, _) = await self.faulty_member("a"), await self.faulty_member("b")
+        disk.fail("hung_syncs")
+        await self.wait_for_leadership(second)
+        await self.insert(second, 1)
+        disk.heal()
+        await self.wait_for_replica(first, 2)
 
     async def test_a_hung_leader_without_a_successor_serves_reads_and_continues(self):
         node, disk = await self.faulty_member("a")

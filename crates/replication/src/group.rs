@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{Either, select};
+use futures_util::FutureExt as _;
+use futures_util::future::{Either, Fuse, select};
 use serde::Deserialize;
 use streamcast_store::{ObjectStoreClient, PutOutcome};
 use uuid::Uuid;
@@ -275,18 +276,29 @@ impl Group {
         let (slot, envelope) = (header.slot, header.seal(key, payload));
         // Allow for a link of 4 MB/s.
         let limit = self.settings().append_timeout + Duration::from_micros(envelope.len() as u64 / 4);
-        let mut attempts = 1_u32;
+        let (slots, mut attempts) = (&self.inner.slots, 1_u32);
         let is_written = loop {
-            let append = self.inner.slots.append(slot, envelope.clone());
-            let error = match timeout(self.environment(), limit * attempts.min(MAX_TIMEOUT_FACTOR), append).await {
+            let limit = limit * attempts.min(MAX_TIMEOUT_FACTOR);
+            let mut append = Box::pin(slots.append(slot, envelope.clone()).fuse());
+            let error = match timeout(self.environment(), limit, &mut append).await {
                 Ok(outcome) => break outcome == PutOutcome::Written,
                 Err(error) => error,
             };
+            // Cancelling a request leaves a frozen replica. A store without replicas may just be slow, and still answer.
+            if slots.replica_count() > 1 {
+                append.set(Fuse::terminated());
+            }
             if attempts.is_power_of_two() {
                 tracing::warn!(slot, attempts, %error, "cannot append to the replication log; retrying");
             }
             // Some stores take many seconds to reject the loser of a race, but show the winner at once.
-            if let Ok(Some(stored)) = timeout(self.environment(), limit, self.inner.slots.read(slot)).await {
+            let read = pin!(timeout(self.environment(), limit, slots.read(slot)));
+            let stored = match select(append, read).await {
+                Either::Left((Ok(outcome), _)) => break outcome == PutOutcome::Written,
+                Either::Left((Err(_), read)) => read.await,
+                Either::Right((stored, _)) => stored,
+            };
+            if let Ok(Some(stored)) = stored {
                 break stored == envelope;
             }
             attempts = attempts.saturating_add(1);

@@ -16,7 +16,7 @@ const PROGRESS_CPU_TIME: Duration = Duration::from_millis(100);
 /// Duration after which a step of the writer counts as hung, whatever it does.
 const MAX_STEP_TIME: Duration = Duration::from_secs(60);
 
-/// Interval at which the disk is probed during a takeover.
+/// Interval at which the disk of a leader is probed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the fitness of a running node. `is_hung` is the verdict of its detectors.
@@ -74,7 +74,7 @@ impl WriterHangDetector {
     }
 }
 
-/// Detects a hung disk during a takeover, which sends heartbeats but does not go through the writer.
+/// Detects a leader's hung disk outside the writer, where takeovers, loads and other operations block.
 pub(super) struct DiskProbe {
     root: PathBuf,
     running: Option<JoinHandle<std::io::Result<()>>>,
@@ -87,9 +87,9 @@ impl DiskProbe {
         Self { root, running: None, elapsed: Duration::ZERO }
     }
 
-    /// Advances the time by `interval`, and returns whether a probe hangs. The takeover reports errors itself.
-    pub(super) fn observe(&mut self, is_taking_over: bool, interval: Duration) -> bool {
-        if !is_taking_over {
+    /// Advances the time by `interval`, and returns whether a probe hangs. Whatever uses the disk reports its errors.
+    pub(super) fn observe(&mut self, has_claimed: bool, interval: Duration) -> bool {
+        if !has_claimed {
             self.elapsed = Duration::ZERO;
             return false;
         }

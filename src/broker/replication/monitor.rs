@@ -27,10 +27,9 @@ pub(super) async fn monitor(group: Group, state: Arc<ReplicationState>, root: Pa
     loop {
         tokio::time::sleep(MONITOR_INTERVAL).await;
         let node = state.node();
-        let is_starting_as_leader = node.role == NodeRole::Leader && state.inboxes.get().is_none();
-        let is_taking_over = !state.is_async() && (node.role == NodeRole::TakingOver || is_starting_as_leader);
+        let has_claimed = !state.is_async() && matches!(node.role, NodeRole::TakingOver | NodeRole::Leader);
         let is_writer_hung = writer.observe(state.process.commits.activity(), MONITOR_INTERVAL);
-        let is_disk_hung = probe.observe(is_taking_over, MONITOR_INTERVAL);
+        let is_disk_hung = probe.observe(has_claimed, MONITOR_INTERVAL);
         let mut progress = state.lock();
         if progress.has_ended {
             return;
