@@ -359,6 +359,24 @@ class FollowerJournalTests(FollowerCase):
         leader.tool("retire", "r", "--yes")
         self.assertIn("1013", await closed(live))
 
+    async def test_a_backup_omits_a_stream_until_it_is_taken_over(self):
+        proxy = self.proxy()
+        leader, follower = await self.member("a"), await self.member("b", proxy)
+        leader.call("create", "plain")
+        leader.call("insert", "plain", [{"id": 1}])
+        proxy.fail("deny", path="/tables/plain/")
+        self.assertEqual(await leader.stop(), 0)
+        await self.wait_for_leadership(follower)
+        backups = (follower.run("backup", follower.home / f"backup{number}") for number in range(10_000))
+        partial = await in_thread(next, (done for done in backups if done.returncode in (0, 4)))
+        self.assertEqual(partial.returncode, 4)
+        self.assertRegex(partial.stderr, "plain.*takeover_pending")
+        self.assertEqual(follower.call("call", "POST", "/v1/query", {"sql": "SELECT * FROM plain"}, {"Content-Type": "application/json"}).status, 503)
+        listed = follower.call("get", "/iceberg/v1/namespaces/streams/tables").json["identifiers"]
+        self.assertEqual(sorted(table["name"] for table in listed), ["plain", "r"])
+        proxy.heal()
+        await in_thread(until, lambda: next(backups).returncode == 0)
+
     async def test_a_follower_that_was_outrun_loads_the_checkpoint(self):
         leader, load = await self.member("a"), Load()
         follower = await self.member("b")
@@ -403,6 +421,16 @@ class TableTakeoverTests(FollowerCase):
         await self.wait_for_leadership(follower)
         self.assertEqual([path for _, path in proxy.seen if ".parquet" in path], [])
         self.assertEqual([frame[0] for frame in await follower.log_of("plain")], [1, 2])
+
+    async def test_a_stop_publishes_more_streams_than_the_flush_budget(self):
+        node = self.node("bucket", lake="flush_every_s = 2_592_000\nmax_flush_streams = 1")
+        node.head = "stop_timeout_s = 60"
+        await node.start()
+        for name in "abc":
+            node.call("create", name)
+            node.call("insert", name, [{"id": 1}])
+        self.assertEqual(await node.stop(), 0)
+        self.assertEqual([any(key.endswith(".parquet") for key in self.keys(f"tables/{name}/{name}/data")) for name in "abc"], [True] * 3)
 
     async def test_a_deleted_stream_is_restored_from_a_backup_into_the_bucket(self):
         node = await self.member("a")

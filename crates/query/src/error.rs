@@ -36,6 +36,10 @@ pub enum QueryError {
     #[error("{0}")]
     #[diagnostic(code(query_busy), help("retry later, or raise the limit on concurrent queries or memory"))]
     Busy(String),
+    /// A stream cannot be read yet, for example just after a failover.
+    #[error("{0}")]
+    #[diagnostic(code(query_unavailable), help("retry later"))]
+    Unavailable(String),
     /// Rows or metadata are missing, corrupt or unreachable.
     #[error("cannot read {what}: {reason}")]
     #[diagnostic(

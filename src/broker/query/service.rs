@@ -205,6 +205,7 @@ fn classify(error: QueryError) -> SqlError {
         QueryError::UnknownTable(_) => SqlErrorKind::UnknownTable,
         QueryError::ResourceLimit(_) => SqlErrorKind::ResourceLimit,
         QueryError::Busy(_) => SqlErrorKind::Busy,
+        QueryError::Unavailable(_) => SqlErrorKind::Unavailable,
         QueryError::Read { .. } | QueryError::Internal(_) => {
             tracing::warn!(%error, "query failed");
             SqlErrorKind::Internal

@@ -36,7 +36,9 @@ impl StreamSource for DataRootSource {
         let max_copy_bytes = self.copy_budget_bytes.load(Relaxed);
         let snapshot = run_blocking(move || {
             if let Some(manager) = manager.upgrade() {
-                manager.wait_for_takeover(Some(&name)).map_err(|error| QueryError::read(&name, error.coded()))?;
+                manager.wait_for_takeover(Some(&name)).map_err(|error| {
+                    QueryError::Unavailable(format!("cannot read stream {name:?}: {}", error.coded()))
+                })?;
             }
             check_queryable(&manager, &name)?;
             let snapshot = upgrade(&lake)?.read_snapshot(&name, max_copy_bytes);

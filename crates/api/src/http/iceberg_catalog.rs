@@ -98,8 +98,12 @@ impl CatalogRequest<'_> {
     async fn list_tables(&self, namespace: &str) -> Result<Value, RequestError> {
         let mut streams = self.service.list();
         streams.retain(|stream| self.caller.allows(AuthAction::DataRead, AuthResource::Stream(&stream.served.name)));
+        // A stream's own table can be listed before its takeover, but its logs are not known yet.
+        let is_listed_by_name = |name: &str| namespace == STREAMS_NAMESPACE && self.service.awaits_takeover(name);
+        let pending: Vec<_> = streams.extract_if(.., |stream| is_listed_by_name(&stream.served.name)).collect();
         let streams = self.service.stream_logs(streams).await?;
         let tables = streams.iter().flat_map(|(stream, logs)| tables_of(namespace, stream, logs));
+        let tables = tables.chain(pending.iter().map(|stream| (stream.served.name.clone(), None)));
         let identifiers: Vec<Value> = tables.map(|(name, _)| json!({"namespace": [namespace], "name": name})).collect();
         Ok(json!({"identifiers": identifiers}))
     }

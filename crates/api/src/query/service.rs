@@ -105,7 +105,7 @@ pub enum SqlErrorKind {
     Internal = 500,
     /// The program was built without SQL.
     NotBuilt = 501,
-    /// The broker is shutting down.
+    /// The broker is shutting down, or cannot read a stream yet.
     Unavailable = 503,
     /// The query exceeded its time limit.
     Timeout = 504,

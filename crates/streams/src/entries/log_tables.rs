@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use streamcast_lake::StreamLogs;
+use streamcast_proto::DiagnosticDisplayExt as _;
 
 use super::error::RequestError;
 use super::service::{DurableStream, StreamService};
@@ -25,9 +26,16 @@ impl StreamService {
     ) -> Result<Vec<(String, StreamLogs)>, RequestError> {
         let manager = Arc::clone(&self.manager);
         let read = move |stream: Arc<DurableStream>| {
+            let taken_over = manager.wait_for_takeover(Some(&stream.served.name));
+            taken_over.map_err(|error| RequestError::unavailable(error.coded().to_string()))?;
             Ok((stream.served.name.clone(), manager.stream_logs(stream.journal_id, &stream.served.name)?))
         };
         self.run_blocking(move || streams.into_iter().map(read).collect()).await
+    }
+
+    /// Whether a new leader has yet to take over the tables of the stream `name`.
+    pub fn awaits_takeover(&self, name: &str) -> bool {
+        self.manager.takeovers.contains(name)
     }
 
     /// Returns the table metadata of the log `number`, or without a number that of all logs. Returns `None` if the
