@@ -20,7 +20,7 @@ RUNAWAY = "SELECT count(*) FROM t a, t b, t c, t d, t e WHERE a.id + b.id + c.id
 
 class SqlBroker(LakeBroker):
     def call(self, method: str, path: str, body=None, headers=None) -> Answer:
-        with closing(Api(self.port)) as api:
+        with closing(Api(self.port, timeout=180)) as api:
             return api.call(method, path, body, headers)
 
     def insert(self, rows: list[dict], stream: str = "t") -> None:

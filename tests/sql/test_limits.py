@@ -75,7 +75,7 @@ def test_shutdown_fails_running_queries():
 
 
 def test_large_sort_spills_or_fails():
-    broker = SqlBroker(head='[query]\nmax_memory_bytes = "32MiB"')
+    broker = SqlBroker(head='[query]\nmax_memory_bytes = "32MiB"\ntimeout_s = 170')
     left_by_a_crash = broker.root / ".query-spill/old/spill"
     with broker:
         broker.insert_ids(range(1000))
