@@ -69,6 +69,7 @@ pub use net::batch_sender::{BatchedSocketSender, MAX_BATCH_SENDS, SendOutcome};
 pub use net::listen::{BoundListeners, ListenError, bind_listeners, inherited_listeners, open_listeners};
 pub use net::peer::{is_unix_socket, peer_address};
 pub use net::probe::{IoUringProbeError, probe_io_uring};
+pub use net::proxy_protocol::{ParsedProxyHeader, parse_proxy_header};
 pub use net::sendfile::SendfileBuffer;
 pub use spawn::{ShardSpawnOptions, spawn_shard};
 pub use tls::cipher::{TlsMode, TlsRecordLayer};

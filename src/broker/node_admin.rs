@@ -24,7 +24,7 @@ pub(crate) struct BrokerStatus {
 /// A replicated broker's part in its group.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReplicationStatus {
-    /// `leader` or `follower`.
+    /// `leader`, `follower` or `rejoining`.
     pub role: String,
     /// Name of the node that answers.
     pub node: String,
@@ -41,7 +41,7 @@ pub(crate) struct ReplicationStatus {
 }
 
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
-enum HandoverError {
+pub(super) enum HandoverError {
     #[error("a hand-over needs a server with replication in bucket or etcd mode")]
     #[diagnostic(code(invalid_option))]
     NoFollowers,

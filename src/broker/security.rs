@@ -2,7 +2,7 @@
 
 use std::net::{SocketAddr, TcpStream};
 
-use streamcast_auth::{AuthPolicyPaths, Authenticator, CrossSiteRules, GroupSecret};
+use streamcast_auth::{AuthPolicyPaths, Authenticator, CrossSiteRules, GroupSecret, SignerSource};
 use streamcast_config::{BrokerConfig, KernelTlsMode};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_replication::SignerList;
@@ -54,7 +54,7 @@ pub(crate) fn join_signers(
     let authenticator = authenticator.clone();
     Ok(Some(async move {
         let Some(secret) = authenticator.group_secret() else { return };
-        let follow = secret.follow_signers(|| async {
+        let follow = secret.follow_signers(SignerSource::Bucket, || async {
             let listed = signers.refresh().await;
             listed.inspect_err(|error| tracing::debug!(error = %error.coded(), "cannot list the group's signers")).ok()
         });

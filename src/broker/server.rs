@@ -12,6 +12,7 @@ mod relay;
 mod reload;
 mod setup;
 mod shutdown;
+mod stand_in;
 #[cfg(test)]
 mod stream_tests;
 #[cfg(test)]
@@ -56,7 +57,7 @@ use super::host::sockets::{BoundSockets, RetainedListeners};
 use super::host::unix_socket::UnixSocketListener;
 use super::node_admin::{BrokerNodeAdmin, client_url};
 use super::query::broker_sql_service;
-use super::replication::{NodeRouter, ReplicationNode};
+use super::replication::{NodeRouter, ReplicationNode, probe_leader};
 use super::root_watchdog::DataRootWatchdog;
 use super::{placement, security};
 use streamcast_config::{BrokerConfig, ConfigErrorKind, ConfigKey, ConfigValueError};
@@ -105,6 +106,15 @@ impl RunningBroker {
     /// Fails if the configuration is invalid or cannot be applied. Threads that were already started exit when their
     /// channels close. If an address is in use or the configuration is invalid, the data root is unchanged.
     pub(crate) fn start(config: &BrokerConfig, host: HostSettings) -> Result<Self, BrokerError> {
+        Self::start_after(config, host, || {})
+    }
+
+    /// Like [`Self::start`], and calls `free_sockets` before the broker uses its listeners and its admin socket.
+    fn start_after(
+        config: &BrokerConfig,
+        host: HostSettings,
+        free_sockets: impl FnOnce(),
+    ) -> Result<Self, BrokerError> {
         if config.is_relay() {
             let problem = ConfigErrorKind::InvalidRelay("only the commands `serve` and `relay` can run a relay");
             return Err(ConfigValueError::new(ConfigKey::Relay, &problem).into());
@@ -180,11 +190,15 @@ impl RunningBroker {
         });
         let services = Arc::new(BrokerServices::new(service, node, broker_sql_service(&streams, &plan)));
         let follow_signers = security::join_signers(config, &authenticator)?;
+        replication.iter().for_each(|node| node.follow_signers(&authenticator));
         let security = (&authenticator, &certificates, ktls);
         let http =
             start_http(config, &registry, &process, &plan, &peers, security, (Some(&*services), &host.http, router))?;
         if let Some(task) = follow_signers {
             http.runtime().spawn(task);
+        }
+        if let Some(node) = replication.as_ref().filter(|node| node.is_follower()) {
+            http.runtime().spawn(probe_leader(node.state(), http.clone()));
         }
         let handle = BrokerHandle::new(BrokerLink {
             address: sockets.addresses[0],
@@ -199,6 +213,7 @@ impl RunningBroker {
             process: Arc::clone(&process),
             replication: replication.as_ref().map(ReplicationNode::state),
         });
+        free_sockets();
         // Bind the socket before clients can connect, so that a command that follows them waits instead of failing.
         let admin_socket = AdminSocketPath::open(&root).and_then(|socket| Ok((socket.bind()?, socket)));
         let mut broker = Self {

@@ -29,6 +29,21 @@ type PublicKey = [u8; PUBLIC_KEY_BYTES];
 /// This node's signing key, and the public keys of the other nodes.
 pub struct GroupSecret {
     key: Ed25519KeyPair,
+    /// Indexed by [`SignerSource`].
+    lists: [FollowedList; 2],
+}
+
+/// A place that lists signers. A key counts if either lists it, so that one of them may be unreachable.
+#[derive(Debug, Clone, Copy)]
+pub enum SignerSource {
+    /// The etcd cluster of this node's group, which answers sooner.
+    Etcd,
+    /// The bucket, which lists the nodes of all groups.
+    Bucket,
+}
+
+#[derive(Default)]
+struct FollowedList {
     signers: watch::Sender<KnownSigners>,
     is_listing_wanted: Notify,
 }
@@ -48,7 +63,7 @@ impl GroupSecret {
     pub fn new(seed: &[u8; 32]) -> Self {
         // panics: every seed of 32 bytes is a valid Ed25519 key.
         let key = Ed25519KeyPair::from_seed_unchecked(seed).expect("a 32-byte seed");
-        Self { key, signers: watch::Sender::default(), is_listing_wanted: Notify::new() }
+        Self { key, lists: Default::default() }
     }
 
     /// Returns a seed for [`Self::new`] from the kernel's generator.
@@ -79,14 +94,32 @@ impl GroupSecret {
     }
 
     fn trusts(&self, signer: &PublicKey) -> bool {
-        signer == self.public_key() || self.signers.borrow().keys.contains(signer)
+        signer == self.public_key() || self.lists.iter().any(|list| list.signers.borrow().keys.contains(signer))
     }
 
     /// Waits for a new listing if the signer of `tag` is unknown, because its node may have just started.
     pub async fn learn_signer(&self, tag: &[u8]) {
-        if tag.len() != TAG_BYTES || tag.first_chunk().is_none_or(|signer| self.trusts(signer)) {
-            return;
+        let Some(signer) = tag.first_chunk().filter(|_| tag.len() == TAG_BYTES) else { return };
+        for list in &self.lists {
+            if !self.trusts(signer) {
+                list.wait_for_listing().await;
+            }
         }
+    }
+
+    /// Trusts the keys that `list` reads from `source`, and keeps them up to date. `list` returns `None` if it fails.
+    /// Never ends.
+    pub async fn follow_signers<F: Future<Output = Option<Vec<[u8; 32]>>>>(
+        &self,
+        source: SignerSource,
+        list: impl Fn() -> F,
+    ) {
+        self.lists[source as usize].follow(list).await;
+    }
+}
+
+impl FollowedList {
+    async fn wait_for_listing(&self) {
         let mut signers = self.signers.subscribe();
         let begun = signers.borrow().listings_begun;
         self.is_listing_wanted.notify_one();
@@ -94,8 +127,7 @@ impl GroupSecret {
         let _ = timeout(2 * LIST_TIMEOUT, listed).await;
     }
 
-    /// Trusts the keys that `list` returns, and keeps them up to date. `list` returns `None` if it fails. Never ends.
-    pub async fn follow_signers<F: Future<Output = Option<Vec<[u8; 32]>>>>(&self, list: impl Fn() -> F) {
+    async fn follow<F: Future<Output = Option<Vec<[u8; 32]>>>>(&self, list: impl Fn() -> F) {
         self.signers.send_modify(|signers| signers.is_available = true);
         loop {
             self.signers.send_modify(|signers| signers.listings_begun += 1);
@@ -141,7 +173,7 @@ mod tests {
         };
         tokio::select! {
             biased;
-            () = own.follow_signers(|| std::future::ready(Some(listed.borrow().clone()))) => {}
+            () = own.follow_signers(SignerSource::Bucket, || std::future::ready(Some(listed.borrow().clone()))) => {}
             () = check => {}
         }
     }

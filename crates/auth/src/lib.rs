@@ -55,7 +55,7 @@ pub use authenticator::{
 };
 pub use error::{AuthConfigFileError, AuthError};
 pub use event_stream_tickets::EventStreamTicket;
-pub use group_secret::{FORWARDED_HEADER, GroupSecret};
+pub use group_secret::{FORWARDED_HEADER, GroupSecret, SignerSource};
 pub use identity::PrincipalIdentity;
 pub use policy::file::{
     AnonymousAccessConfig, AuthLimitsConfig, GrantError, GrantsConfig, IpRange, IssuerConfig, PolicyFile,

@@ -154,6 +154,14 @@ impl Group {
         self.key_or_create(next_key_id).await.map(drop)
     }
 
+    /// Checks that this node could store a checkpoint, by writing a small object next to the checkpoints.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn probe_checkpoints(&self) -> Result<()> {
+        self.put_object(&format!("{DIRECTORY}/probe"), None, Bytes::from_static(b"probe")).await.map(drop)
+    }
+
     /// Compresses, seals and uploads the file of a checkpoint. After a failure it can be called again.
     ///
     /// # Errors

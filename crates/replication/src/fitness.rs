@@ -7,14 +7,18 @@ pub enum Fitness {
     Broken = 0,
     /// It refuses all rows for lack of space, but can still serve reads and remove data.
     Full = 1,
+    /// It cannot store the checkpoint that a log in etcd needs, so it commits only until that log is full.
+    CutOff = 2,
     /// It may refuse some rows for lack of space.
-    LowOnSpace = 2,
+    LowOnSpace = 3,
     /// It commits.
-    Healthy = 3,
+    Healthy = 4,
 }
 
 impl Fitness {
     pub(crate) fn from_tag(tag: u8) -> Option<Self> {
-        [Self::Broken, Self::Full, Self::LowOnSpace, Self::Healthy].into_iter().find(|fitness| *fitness as u8 == tag)
+        [Self::Broken, Self::Full, Self::CutOff, Self::LowOnSpace, Self::Healthy]
+            .into_iter()
+            .find(|fitness| *fitness as u8 == tag)
     }
 }

@@ -170,7 +170,7 @@ impl Follower {
         // The delay lets a healthy node win the election.
         let handicap = match self.fitness {
             Fitness::Broken => return false,
-            Fitness::Full | Fitness::LowOnSpace => settings.heartbeat_interval / 2,
+            Fitness::Full | Fitness::CutOff | Fitness::LowOnSpace => settings.heartbeat_interval / 2,
             Fitness::Healthy => Duration::ZERO,
         };
         if self.tail.epoch == 0 || self.leader.as_ref().is_some_and(|leader| leader.id == self.node.id) {

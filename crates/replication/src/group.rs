@@ -45,6 +45,8 @@ pub(crate) struct GroupInner {
     environment: Arc<dyn Environment>,
     pub(crate) objects: Arc<dyn ObjectStore>,
     pub(crate) slots: Arc<dyn SlotStore>,
+    /// The store behind `slots`, if the log is in etcd.
+    pub(crate) etcd: OnceLock<EtcdSlotStore>,
     pub(crate) keys: Mutex<BTreeMap<u64, Arc<SealingKey>>>,
     /// Encrypts the keys in the bucket, if the group has such a key.
     pub(crate) wrapping_key: OnceLock<WrappingKey>,
@@ -95,7 +97,7 @@ impl Group {
                 let cluster = Arc::new(EtcdCluster::new(access)?);
                 let slots = |id| Ok(EtcdSlotStore::new(Arc::clone(&cluster), id));
                 let group = Self::open_with(objects, "etcd", slots, environment, settings, expected).await?;
-                group.bind_to_etcd(&EtcdSlotStore::new(cluster, group.id())).await?;
+                group.bind_to_etcd(group.inner.etcd.get_or_init(|| EtcdSlotStore::new(cluster, group.id()))).await?;
                 Ok(group)
             }
         }
@@ -151,6 +153,7 @@ impl Group {
             settings,
             objects,
             slots: Arc::new(slots(id)?),
+            etcd: OnceLock::new(),
             keys: Mutex::default(),
             wrapping_key: OnceLock::new(),
             known_floor: Mutex::default(),
@@ -208,17 +211,7 @@ impl Group {
 
     /// Reads the claim that began `epoch`.
     pub(crate) async fn read_claim(&self, epoch: u64) -> Result<ClaimPayload> {
-        let envelope = self.read_slot(epoch).await?;
-        let parse = || {
-            let envelope = envelope.ok_or("missing")?;
-            let header = Header::parse(&envelope, self.id())?;
-            if header.kind != EnvelopeKind::Claim || header.slot != epoch {
-                return Err("not a claim");
-            }
-            let claim = ClaimPayload::read(&mut FieldReader(&header.open(&CHECKSUM_KEY, &envelope)?))?;
-            if claim.previous_epoch < epoch { Ok(claim) } else { Err("invalid previous epoch") }
-        };
-        parse().map_err(ReplicationError::corrupt(&slot_name(epoch)))
+        parse_claim(self.read_slot(epoch).await?, self.id(), epoch)
     }
 
     /// Returns a header with a new nonce for the slot after `tail`.
@@ -295,6 +288,20 @@ impl Group {
         self.record_answer();
         is_written.then(|| header.tail(&envelope))
     }
+}
+
+/// Decodes the content of the slot `epoch`, which must be a claim.
+pub(crate) fn parse_claim(envelope: Option<Bytes>, group: Uuid, epoch: u64) -> Result<ClaimPayload> {
+    let parse = || {
+        let envelope = envelope.ok_or("missing")?;
+        let header = Header::parse(&envelope, group)?;
+        if header.kind != EnvelopeKind::Claim || header.slot != epoch {
+            return Err("not a claim");
+        }
+        let claim = ClaimPayload::read(&mut FieldReader(&header.open(&CHECKSUM_KEY, &envelope)?))?;
+        if claim.previous_epoch < epoch { Ok(claim) } else { Err("invalid previous epoch") }
+    };
+    parse().map_err(ReplicationError::corrupt(&slot_name(epoch)))
 }
 
 pub(crate) async fn timeout<T>(

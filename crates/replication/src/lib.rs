@@ -74,4 +74,4 @@ pub use race_check::check_conditional_writes;
 pub use record::{LogPosition, NodeIdentity, Record, RecordContent};
 pub use settings::{EtcdAccess, LogBackend, LogSettings};
 pub use signers::SignerList;
-pub use store::{BucketSlotStore, EtcdMemberState, ObjectStore, SlotStore, inspect_etcd};
+pub use store::{BucketSlotStore, EtcdMemberState, ObjectStore, SlotStore, inspect_etcd, read_last_claim};

@@ -14,13 +14,13 @@ use crate::environment::SystemEnvironment;
 use crate::error::Result;
 use crate::group::{OBJECT_TIMEOUT, timeout};
 
-const DIRECTORY: &str = "signers";
+pub(crate) const DIRECTORY: &str = "signers";
 /// The object in which earlier releases kept a shared secret.
 const SHARED_SECRET: &str = "secret";
 /// Interval at which a running node writes its key again.
-const RENEW_AFTER: Duration = Duration::from_hours(1);
+pub(crate) const RENEW_AFTER: Duration = Duration::from_hours(1);
 /// A key that is this much older than a running node's, by the store's clock, belongs to a process that has ended.
-const DELETE_AFTER: Duration = Duration::from_hours(24);
+pub(crate) const DELETE_AFTER: Duration = Duration::from_hours(24);
 
 /// One node's access to the list of signers.
 pub struct SignerList {

@@ -19,17 +19,23 @@ const TCP_OVER_IPV6: u8 = 0x21;
 
 /// Classification of the first bytes of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ParsedProxyHeader {
+pub enum ParsedProxyHeader {
     /// More bytes are needed to decide.
     Partial,
     /// The bytes do not start with a valid header.
     Absent,
-    /// A header of `length` bytes. `source` is the client's address, unless the header names no TCP client.
-    Complete { length: usize, source: Option<SocketAddr> },
+    /// A valid header.
+    Complete {
+        /// Size of the header in bytes.
+        length: usize,
+        /// The client's address, unless the header names no TCP client.
+        source: Option<SocketAddr>,
+    },
 }
 
 /// Parses the header at the start of `bytes`.
-pub(crate) fn parse_proxy_header(bytes: &[u8]) -> ParsedProxyHeader {
+#[must_use]
+pub fn parse_proxy_header(bytes: &[u8]) -> ParsedProxyHeader {
     let parsed = if bytes.starts_with(V1_SIGNATURE) {
         parse_v1(bytes)
     } else if let Some(rest) = bytes.strip_prefix(V2_SIGNATURE) {

@@ -67,6 +67,11 @@ impl RetainedListeners {
         main.iter().map(|listener| (role, listener.as_fd())).chain(control).chain(unix).collect()
     }
 
+    /// Returns the listeners for streams, that of the control API, and the Unix socket.
+    pub(crate) fn listeners(&self) -> (&[TcpListener], Option<&TcpListener>, Option<&UnixSocketListener>) {
+        (&self.main, self.control.as_ref().map(|(_, listener)| listener), self.unix.as_deref())
+    }
+
     /// The inverse of [`Self::descriptors`]. Descriptors of other roles are closed.
     ///
     /// # Errors

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use streamcast_journal::{Command, JournalAccess as _, LogRecord};
 use streamcast_lake::GroupMembership;
 use streamcast_proto::DiagnosticDisplayExt as _;
-use streamcast_replication::{ClaimOutcome, Follower, Record, RecordContent};
+use streamcast_replication::{ClaimOutcome, Fitness, Follower, Record, RecordContent};
 use streamcast_session::load_end_offset;
 use streamcast_streams::{ServiceError, StreamManager};
 use streamcast_sys::{failpoint, now_us};
@@ -121,7 +121,7 @@ impl LogApplier {
             if is_more {
                 continue;
             }
-            follower.set_fitness(self.state.fitness());
+            follower.set_fitness(self.state.fitness_to_claim());
             if !follower.may_claim() {
                 self.runtime.block_on(follower.wait());
                 continue;
@@ -161,6 +161,11 @@ impl LogApplier {
         self.state.process.metrics.replication.epoch.store(record.epoch, Relaxed);
         let age = Duration::from_millis((now_us() as u64 / 1000).saturating_sub(record.time_ms));
         let mut progress = self.state.lock();
+        match record.content {
+            RecordContent::Offer(fitness) => progress.is_leader_cut_off = fitness == Fitness::CutOff,
+            RecordContent::Transactions(_) | RecordContent::Checkpoint => {}
+            _ => progress.is_leader_cut_off = false,
+        }
         progress.last_record_at = Some(Instant::now());
         progress.current_at = progress.current_at.max(Instant::now().checked_sub(age));
         true

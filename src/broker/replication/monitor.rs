@@ -9,6 +9,7 @@ use streamcast_replication::{Fitness, Group};
 use streamcast_sys::NodeRole;
 
 use super::fitness::{DiskProbe, WriterHangDetector};
+use super::probes::is_leader_unreachable;
 use super::state::ReplicationState;
 
 /// Time without an answer from the log, or without a record from a leader, after which the node is not ready.
@@ -44,7 +45,8 @@ pub(super) async fn monitor(group: Group, state: Arc<ReplicationState>, root: Pa
         counters.lag_us.store(oldest.map_or(0, |since| since.elapsed().as_micros() as u64), Relaxed);
         counters.queued_bytes.store(progress.queued_bytes, Relaxed);
         let is_leader_silent = progress.last_record_at.unwrap_or(started_at).elapsed() >= UNAVAILABLE_AFTER;
-        state.process.is_leaderless.store(node.is_follower() && is_leader_silent, Relaxed);
+        let is_leaderless = is_leader_silent || is_leader_unreachable(&progress);
+        state.process.is_leaderless.store(node.is_follower() && is_leaderless, Relaxed);
         let is_silent = group.since_last_answer() >= UNAVAILABLE_AFTER;
         state.set_unavailable(is_silent && !state.is_async());
         drop(progress);
@@ -67,6 +69,9 @@ pub(super) async fn monitor(group: Group, state: Arc<ReplicationState>, root: Pa
 fn log_fitness(fitness: Fitness) {
     let disk = match fitness {
         Fitness::Healthy => return tracing::info!("this node is fit to lead again"),
+        Fitness::CutOff => {
+            return tracing::warn!("this node cannot write to the bucket, and leaves the leadership to any that can");
+        }
         Fitness::LowOnSpace => "low on space",
         Fitness::Full => "full",
         Fitness::Broken => "hung or failing",

@@ -6,6 +6,8 @@ use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use streamcast_auth::{Authenticator, SignerSource};
+use streamcast_config::ReplicationMode;
 use streamcast_journal::{CommitLog, Journal, JournalAccess, JournalHalt, ReplicationMonitor};
 use streamcast_lake::{GroupMembership, TableMaintenanceService};
 use streamcast_proto::DiagnosticDisplayExt as _;
@@ -180,6 +182,22 @@ impl ReplicationNode {
 
     pub(crate) fn state(&self) -> Arc<ReplicationState> {
         Arc::clone(&self.state)
+    }
+
+    /// In etcd mode, lists the signing key of `authenticator` there too, and makes it trust the keys of the other nodes.
+    pub(crate) fn follow_signers(&self, authenticator: &Authenticator) {
+        if !matches!(self.state.config.mode, ReplicationMode::Etcd(_)) {
+            return;
+        }
+        let (group, authenticator) = (self.group.clone(), authenticator.clone());
+        self.runtime.spawn(async move {
+            let Some(secret) = authenticator.group_secret() else { return };
+            let list = || async {
+                let listed = group.refresh_signers(secret.public_key()).await;
+                listed.inspect_err(|error| tracing::debug!(error = %error.coded(), "cannot list etcd's signers")).ok()
+            };
+            secret.follow_signers(SignerSource::Etcd, list).await;
+        });
     }
 
     /// Skips offsets if an asynchronous leader was lost, and waits until an empty machine could continue from here.

@@ -24,6 +24,7 @@ use super::fitness;
 use super::follower::UnappliedRecords;
 use super::identity::{self, AdvertisedUrls};
 use super::node::ReplicationNode;
+use super::probes::probe_bucket;
 use super::state::ReplicationState;
 use crate::broker::error::BrokerError;
 
@@ -116,6 +117,9 @@ pub(crate) fn open_replicated_journal(
     let state = Arc::new(state);
     if matches!((&role, &replication.mode), (StartupRole::Follower(_), ReplicationMode::Etcd(_))) {
         runtime.spawn(track_floor(group.clone(), Arc::clone(&state)));
+    }
+    if matches!(replication.mode, ReplicationMode::Etcd(_)) {
+        runtime.spawn(probe_bucket(group.clone(), Arc::clone(&state)));
     }
     let mut node = ReplicationNode::new((runtime, group), membership, state, &journal, plan);
     match role {

@@ -10,19 +10,21 @@ use futures_util::future::BoxFuture;
 use streamcast_api::Upstream;
 use streamcast_config::{ReplicationConfig, ReplicationMode};
 use streamcast_lake::ReplicationBarrier;
-use streamcast_replication::{Fitness, NodeIdentity};
+use streamcast_replication::{Fitness, NodeIdentity, read_last_claim};
 use streamcast_session::SessionInboxMessage;
 use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_streams::ReplicationProgress;
 use streamcast_sys::{ChangeSignal, NodeRole, NodeStatus, ProcessState, Watched};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
+use uuid::Uuid;
 
 use super::checkpointer::CheckpointNeed;
 use super::error::NodeError;
 use super::fitness;
 use super::identity::{self, AdvertisedUrls};
 use super::node::NodeEvent;
+use super::probes::BucketAccess;
 use crate::broker::node_admin::ReplicationStatus;
 
 /// Interval at which waiting threads and tasks check the state.
@@ -30,6 +32,9 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Number of heartbeat intervals without a record after which a follower expects an election.
 const SILENT_HEARTBEATS: u32 = 2;
+
+/// Maximum time for which the status of a rejoining node waits for etcd.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Progress of a node's replication.
 pub(crate) struct ReplicationState {
@@ -88,13 +93,17 @@ pub(super) struct Progress {
     pub has_ended: bool,
     /// Whether the monitor finds that the disk hangs.
     pub is_hung: bool,
+    /// The verdict of the probes of the bucket.
+    pub bucket: BucketAccess,
+    /// Whether the leader's last heartbeat said that it cannot store a checkpoint.
+    pub is_leader_cut_off: bool,
     /// The change of role that is due, until the broker takes it.
     pub event: Option<NodeEvent>,
     pub has_claimed: bool,
     /// The node to which a hand-over releases the log.
     pub successor: Option<String>,
     /// The node that a follower takes for the leader.
-    leader: Option<RemoteLeader>,
+    pub leader: Option<RemoteLeader>,
     /// Time at which a follower last read a record.
     pub last_record_at: Option<Instant>,
     /// Latest time for which a follower has read all of the log.
@@ -106,7 +115,9 @@ pub(super) struct Progress {
 }
 
 #[derive(Debug)]
-struct RemoteLeader {
+pub(super) struct RemoteLeader {
+    /// Number of probes that have failed since the last successful one.
+    pub failed_probes: u32,
     node: NodeIdentity,
     /// Dropped to close the connections that are forwarded to this leader.
     term: watch::Sender<()>,
@@ -187,7 +198,19 @@ impl ReplicationState {
             return Fitness::Healthy;
         }
         let progress = self.lock();
-        if progress.has_ended { Fitness::Broken } else { fitness::of_process(&self.process, progress.is_hung) }
+        match fitness::of_process(&self.process, progress.is_hung) {
+            _ if progress.has_ended => Fitness::Broken,
+            fitness if progress.bucket == BucketAccess::Fails => fitness.min(Fitness::CutOff),
+            fitness => fitness,
+        }
+    }
+
+    /// The fitness with which a follower competes for the log. It replaces a leader that cannot store a checkpoint only
+    /// after it has found that it can.
+    pub(super) fn fitness_to_claim(&self) -> Fitness {
+        let (fitness, progress) = (self.fitness(), self.lock());
+        let is_unproven = progress.is_leader_cut_off && progress.bucket != BucketAccess::Works;
+        if is_unproven { fitness.min(Fitness::CutOff) } else { fitness }
     }
 
     /// Returns whether this node still led its group at some time after the call, so that it has every row that was
@@ -252,7 +275,8 @@ impl ReplicationState {
 
     /// Records the node that leads, and closes the connections that were forwarded before.
     pub(super) fn set_leader(&self, node: Option<&NodeIdentity>) {
-        self.lock().leader = node.map(|node| RemoteLeader { node: node.clone(), term: watch::Sender::new(()) });
+        self.lock().leader =
+            node.map(|node| RemoteLeader { failed_probes: 0, node: node.clone(), term: watch::Sender::new(()) });
         self.news.notify();
     }
 
@@ -327,23 +351,44 @@ impl ReplicationState {
 
     pub(crate) fn status(&self) -> ReplicationStatus {
         let counters = &self.process.metrics.replication;
-        let mode = match self.config.mode {
-            ReplicationMode::Async => "async",
-            ReplicationMode::Bucket => "bucket",
-            ReplicationMode::Etcd(_) => "etcd",
-        };
         let (node, is_leader) = (identity::own_name(&self.config), self.node().role == NodeRole::Leader);
         let remote = self.lock().leader.as_ref().map(|leader| identity::name_of(&leader.node).to_owned());
         ReplicationStatus {
             role: if is_leader { "leader" } else { "follower" }.to_owned(),
             leader: is_leader.then(|| node.clone()).or(remote),
             node,
-            mode: mode.to_owned(),
+            mode: mode_name(&self.config).to_owned(),
             url: self.config.url.clone(),
             epoch: counters.epoch.load(Relaxed),
             position: counters.position.load(Relaxed),
             lag_s: counters.lag_us.load(Relaxed) as f64 / 1e6,
         }
+    }
+}
+
+fn mode_name(config: &ReplicationConfig) -> &'static str {
+    match config.mode {
+        ReplicationMode::Async => "async",
+        ReplicationMode::Bucket => "bucket",
+        ReplicationMode::Etcd(_) => "etcd",
+    }
+}
+
+/// The status of a node that has no running broker. In etcd mode, it names the leader even if the bucket is unreachable.
+pub(crate) async fn rejoining_status(config: &ReplicationConfig, group: Option<Uuid>) -> ReplicationStatus {
+    let read = async { read_last_claim(&identity::etcd_access(config)?, group?).await.ok()? };
+    let claim = tokio::time::timeout(STATUS_TIMEOUT, read).await.ok().flatten();
+    let node = identity::own_name(config);
+    let leader = claim.as_ref().map(|(_, leader)| identity::name_of(leader)).filter(|leader| *leader != node);
+    ReplicationStatus {
+        role: "rejoining".to_owned(),
+        leader: leader.map(str::to_owned),
+        node,
+        mode: mode_name(config).to_owned(),
+        url: config.url.clone(),
+        epoch: claim.map_or(0, |(epoch, _)| epoch),
+        position: 0,
+        lag_s: 0.0,
     }
 }
 

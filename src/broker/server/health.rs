@@ -8,6 +8,7 @@ use streamcast_config::StreamConfig;
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::observe_clock;
 
+use super::stand_in::StandIn;
 use super::upgrade::PreparedUpgrade;
 use super::{BrokerError, ReplicationNode, RetainedListeners, RunningBroker, join_shards};
 use crate::broker::replication::{NodeError, NodeEvent};
@@ -23,7 +24,7 @@ const UNFINISHED_OPERATION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The state that a broker passes to the one that replaces it in the same process.
 pub(crate) struct BrokerRestart {
-    pub listeners: RetainedListeners,
+    pub listeners: Arc<RetainedListeners>,
     /// The `[[stream]]` sections, as last reloaded.
     pub streams: Vec<StreamConfig>,
     /// Set if another program should start that broker.
@@ -89,7 +90,8 @@ impl RunningBroker {
     /// Fails if an admin operation does not end, so that the process must exit.
     fn stop_for_restart(mut self) -> Result<Option<BrokerRestart>, BrokerError> {
         let (manager, registry) = (Arc::clone(&self.streams), self.registry.clone());
-        let (listeners, streams) = (self.retained_listeners.take(), self.streams.config().streams.clone());
+        let (listeners, streams) =
+            (self.retained_listeners.take().map(Arc::new), self.streams.config().streams.clone());
         if let Err(error) = self.shut_down(true) {
             tracing::warn!(error = %error.coded(), "the broker did not stop gracefully");
         }
@@ -98,6 +100,7 @@ impl RunningBroker {
         let have_ended = |timeout| manager.end_operations(timeout) && registry.close(timeout);
         if !have_ended(Duration::ZERO) {
             tracing::warn!("waiting for an unfinished admin operation before rejoining the group");
+            let _stand_in = listeners.clone().and_then(|listeners| StandIn::spawn(&manager.config(), listeners, None));
             if !have_ended(UNFINISHED_OPERATION_TIMEOUT) {
                 return Err(NodeError::Failed("an admin operation does not end".to_owned()).into());
             }

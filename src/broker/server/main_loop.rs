@@ -18,6 +18,7 @@ use streamcast_sys::failpoint;
 
 use super::relay::RunningRelay;
 use super::reload::{ConfigLoader, Reloader};
+use super::stand_in::StandIn;
 use super::upgrade::PreparedUpgrade;
 use super::{RetainedListeners, RunningBroker};
 use crate::broker::NodeError;
@@ -103,7 +104,7 @@ pub(crate) fn serve(
         drop(reloader);
         events.is_serving.store(false, SeqCst);
         config.streams = restart.streams;
-        let retained = Arc::clone(listeners.insert(Arc::new(restart.listeners)));
+        let retained = Arc::clone(listeners.insert(restart.listeners));
         if let Some(PreparedUpgrade { binary, summary, root, mut connections }) = restart.upgrade {
             failpoint("upgrade: broker stopped");
             connections.extend(closer.take_remaining());
@@ -199,7 +200,13 @@ impl MainLoopEvents {
         let (rejoins, mut pause) = (listeners.is_some() && config.replication.is_some(), Duration::ZERO);
         let may_go_back = handover.is_some_and(|handover| handover.previous.is_some());
         let began = Instant::now();
+        let mut stand_in = None;
         while !rejoins || self.wait(pause, None).is_continue() {
+            if let Some(listeners) = listeners.as_ref().filter(|_| rejoins && stand_in.is_none()) {
+                stand_in = StandIn::spawn(config, Arc::clone(listeners), handover.map(|handover| &handover.summary));
+            }
+            // Clients need not wait for an attempt that follows a failed one.
+            stand_in.iter().filter(|_| !pause.is_zero()).for_each(StandIn::serve_now);
             let host = HostSettings {
                 is_dedicated_process: true,
                 may_restart: true,
@@ -209,7 +216,7 @@ impl MainLoopEvents {
                 served_streams: handover.iter().flat_map(|handover| handover.summary.streams.keys().cloned()).collect(),
                 ..HostSettings::default()
             };
-            match RunningBroker::start(config, host) {
+            match RunningBroker::start_after(config, host, || stand_in = None) {
                 Err(error)
                     if rejoins && may_pass(&error) && !(may_go_back && began.elapsed() >= UPGRADE_RETRY_LIMIT) =>
                 {

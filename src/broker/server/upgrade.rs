@@ -168,6 +168,7 @@ impl RunningBroker {
             dropped: summary.dropped,
             pause_ms: now_us().saturating_sub(summary.paused_us).max(0).unsigned_abs() / 1_000,
             error: summary.error,
+            is_rejoining: false,
         };
         failpoint("upgrade: connections resumed");
         (outcome, ConnectionCloser::start(closing, summary.spread_ms.map(Duration::from_millis), &limit))

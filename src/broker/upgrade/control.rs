@@ -49,6 +49,9 @@ pub(crate) struct UpgradeOutcome {
     pub pause_ms: u64,
     /// The failure because of which the previous program still serves.
     pub error: Option<String>,
+    /// Whether the node serves nothing, because it has not rejoined its replication group. Implies an error.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_rejoining: bool,
 }
 
 /// An upgrade whose program is open.

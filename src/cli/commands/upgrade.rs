@@ -54,9 +54,10 @@ pub(crate) fn run(UpgradeCommandArgs { binary, spread, data_root, json }: Upgrad
         _ => {}
     }
     let outcome = wait_for_outcome(&root, &id)?;
-    let UpgradeOutcome { version, resumed, closed, dropped, pause_ms, error, .. } = &outcome;
+    let UpgradeOutcome { version, resumed, closed, dropped, pause_ms, error, is_rejoining, .. } = &outcome;
     if let Some(error) = error {
-        return Err(failed(format!("{error}; version {version} still serves")));
+        let state = if *is_rejoining { "keeps trying to rejoin its group" } else { "still serves" };
+        return Err(failed(format!("{error}; version {version} {state}")));
     }
     match json {
         true => print_stdout(serde_json::json!(outcome)),

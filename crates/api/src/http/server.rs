@@ -194,6 +194,15 @@ impl HttpServerHandle {
         Ok(())
     }
 
+    /// Checks that the node at the base URL `url` can be reached and is ready. Has no time limit, and must run on
+    /// [`Self::runtime`].
+    ///
+    /// # Errors
+    /// The reason why that node would not serve a forwarded request.
+    pub async fn probe_node(&self, url: &str) -> Result<(), String> {
+        self.0.app.forwarder.probe(&self.0.app.settings, url).await
+    }
+
     /// Makes `/readyz` report `ready`.
     pub fn set_ready(&self) {
         self.0.app.health.set(BrokerReadiness::Ready);

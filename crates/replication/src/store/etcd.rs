@@ -6,7 +6,9 @@
 mod binding;
 mod cluster;
 mod inspection;
+mod last_claim;
 mod member;
+mod signers;
 
 use std::sync::Arc;
 
@@ -19,6 +21,7 @@ use uuid::Uuid;
 
 pub(crate) use self::cluster::EtcdCluster;
 pub use self::inspection::{EtcdMemberState, inspect_etcd};
+pub use self::last_claim::read_last_claim;
 use self::member::{GatewayResponse, KeyValue};
 use super::slots::{SlotStore, slot_name};
 use crate::error::{ReplicationError, Result};

@@ -7,7 +7,7 @@ mod slots;
 
 pub use bucket::BucketSlotStore;
 pub(crate) use etcd::{EtcdCluster, EtcdSlotStore};
-pub use etcd::{EtcdMemberState, inspect_etcd};
+pub use etcd::{EtcdMemberState, inspect_etcd, read_last_claim};
 pub use objects::ObjectStore;
 pub(crate) use objects::{PrefixedObjectStore, delete_numbered, numbered_name};
 pub use slots::SlotStore;

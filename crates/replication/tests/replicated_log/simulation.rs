@@ -49,7 +49,9 @@ fn simulate(seed: u64, backend: Backend, sabotage: Option<Sabotage>) -> History 
         } else {
             wake_ms[victim] = wake_ms[victim].max(now_ms + world.below(if fault < 5 { 500 } else { 2_000 }));
         }
-        let fitness = [Fitness::Broken, Fitness::Full, Fitness::LowOnSpace].get(world.below(12) as usize).copied();
+        let fitness = [Fitness::Broken, Fitness::Full, Fitness::LowOnSpace, Fitness::CutOff]
+            .get(world.below(12) as usize)
+            .copied();
         roots[world.below(NODES as u64) as usize].borrow_mut().fitness = fitness.unwrap_or(Fitness::Healthy);
         fault_ms = now_ms + world.below(600);
     }

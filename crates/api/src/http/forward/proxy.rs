@@ -181,6 +181,21 @@ impl Forwarder {
         self.open_tunnel(&app.settings, outgoing, client).await
     }
 
+    /// Asks the node at `url` whether it is ready, in the way in which a request would be forwarded to it.
+    pub(crate) async fn probe(&self, settings: &HttpSettings, url: &str) -> Result<(), String> {
+        let uri = target_uri(&Uri::from_static("/readyz"), url, settings).ok_or("invalid URL")?;
+        let client = self.connector.client(&uri, None, settings.certificates.as_ref()).await;
+        let mut request = Request::new(SharedRequestBody::new(Body::empty()));
+        *request.uri_mut() = uri;
+        // An established connection would hide that new ones fail.
+        request.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        let response = client.map_err(|error| error.to_string())?.request(request).await;
+        match response.map_err(|error| root_cause(&error))?.status() {
+            StatusCode::OK => Ok(()),
+            status => Err(format!("/readyz answers {status}")),
+        }
+    }
+
     /// Sends the request to the first of `urls` that has a pooled connection or accepts a new one.
     async fn send(
         &self,
