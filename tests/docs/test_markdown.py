@@ -59,5 +59,5 @@ def test_readme_has_at_most_1000_words():
 
 
 def test_handwritten_pages_have_at_most_45_000_words():
-    generated = {REPOSITORY / "docs" / "reference" / name for name in ("cli.md", "configuration.md", "metrics.md")}
+    generated = {REPOSITORY / "docs" / "reference" / name for name in ("cli.md", "configuration.md", "error-codes.md", "metrics.md")}
     assert sum(map(words, {REPOSITORY / "README.md", *REPOSITORY.glob("docs/**/*.md")} - generated)) <= 45_000
