@@ -11,6 +11,7 @@ const MAY_SCAN: &[&str] = &[
     // These tables have at most one row per stream.
     "SELECT stream_id, name FROM streams",
     "SELECT name FROM streams",
+    "SELECT id FROM streams WHERE is_stable",
     "FROM declarations ORDER BY name",
     "FROM sqlite_schema",
     "FROM pragma_table_info",
