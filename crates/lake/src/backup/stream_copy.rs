@@ -208,12 +208,16 @@ impl<'a> StreamCopy<'a> {
 
     /// Reads the stream's metadata. A stream that was never served gets the metadata that it would start with.
     fn read_metadata(&self, record: &JournalStreamMetadata) -> Result<StreamMetadata, AttemptFailure> {
+        // Before a takeover, the metadata and the list of files are missing or outdated. A stream that has another owner
+        // is never taken over, and its rows here may be the only copy.
+        let is_pending = self.lake.context().pending_takeovers().contains_key(&record.stream_id);
         match MetadataStore::read_local(self.lake.root(), self.stream)? {
-            Some(current) => Ok(current.metadata),
-            None if record.log == record.name => {
+            Some(current) if !is_pending || self.lake.is_takeover_refused(&record.stream_id) => Ok(current.metadata),
+            _ if is_pending => Err(AttemptFailure::Damaged("its tables are not taken over yet; retry".to_owned())),
+            _ if record.log == record.name => {
                 Ok(initial_metadata(self.lake.root(), record, &MetadataInitOptions::default())?)
             }
-            None => Err(AttemptFailure::Inconsistent("its metadata is missing".to_owned())),
+            _ => Err(AttemptFailure::Inconsistent("its metadata is missing".to_owned())),
         }
     }
 

@@ -70,11 +70,6 @@ impl TakeoverQueue {
         self.is_active() && self.lock().contains_key(name)
     }
 
-    /// Returns the streams that have yet to be taken over.
-    pub(crate) fn names(&self) -> Vec<String> {
-        self.lock().keys().cloned().collect()
-    }
-
     /// Blocks until a stream is due for the thread with the index `worker`. Returns `None` if that is no longer needed.
     pub(super) fn next(&self, worker: usize) -> Option<String> {
         let is_reserved = worker % 2 == 1 && worker < 2 * RESERVED_WORKERS;

@@ -33,14 +33,8 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         }
         let mut unreadable = Vec::new();
         if let Some(manager) = self.manager() {
-            let is_selected = |name: &&String| streams.is_empty() || streams.contains(name);
-            // Before its takeover, the data root has neither a stream's metadata nor the list of its files.
-            for pending in manager.takeovers.names().iter().filter(is_selected) {
-                let reason = ServiceError::TakeoverPending.coded().to_string();
-                unreadable.push(OmittedStream { stream: pending.clone(), reason });
-            }
             // Reading an unresponsive directory would block the backup indefinitely.
-            for failed in manager.failed_streams().iter().filter(is_selected) {
+            for failed in manager.failed_streams().iter().filter(|it| streams.is_empty() || streams.contains(it)) {
                 if let Err(error) = manager.check_responsive(failed, None) {
                     unreadable.push(OmittedStream { stream: failed.clone(), reason: error.coded().to_string() });
                 }
