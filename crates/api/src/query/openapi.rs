@@ -48,7 +48,6 @@ impl IntoResponses for QueryErrors {
             (422, "query_too_large"),
             (429, "query_busy"),
             (500, "query_read_failed"),
-            (503, "query_unavailable"),
             (504, "query_timeout"),
         ];
         error_responses("QueryError", &[AUTHENTICATION_ERRORS, own].concat())
