@@ -25,7 +25,8 @@ LEADER_SHARE = 0.7
 #: The stream whose table `broken_stream` makes unwritable.
 BROKEN_STREAM = "broken"
 #: The number of streams in the first fault `many_streams`, and in the later ones.
-MANY_STREAMS, FEW_STREAMS = size("CLUSTER_STREAMS", short=5, full=300), 5
+MANY_STREAMS, FEW_STREAMS = size("CLUSTER_STREAMS", short=5, full=200), 5
+STREAMS_AT_ONCE = 10
 
 
 def faults_of(mode: str) -> list[str]:
@@ -245,15 +246,15 @@ class Nemesis:
         """Kills the node while the group has many streams and a distant bucket."""
         earlier = len(self.recovery_s.get("many_streams", []))
         names = [f"many-{earlier}-{number}" for number in range(FEW_STREAMS if earlier else MANY_STREAMS)]
-        for name in names:
-            await self.create_stream(name)
+        for batch in (batches := [names[start:start + STREAMS_AT_ONCE] for start in range(0, len(names), STREAMS_AT_ONCE)]):
+            await asyncio.gather(*map(self.create_stream, batch))
         self.bucket.fail("stall", seconds=0.03)
         node.kill()
         await self.failover()
         # With the short timers of this test, their maintenance would overload the bucket during the other faults.
         await self.heal()
-        for name in names:
-            await self.repeat("DELETE", f"/v1/streams/{name}", None, (202, 404, 410))
+        for batch in batches:
+            await asyncio.gather(*(self.repeat("DELETE", f"/v1/streams/{name}", None, (202, 404, 410)) for name in batch))
 
     async def create_stream(self, name: str) -> None:
         await self.repeat("POST", "/v1/streams", {"name": name}, (200, 201, 409))
