@@ -240,3 +240,14 @@ def test_repeated_and_missing_names_are_numbered(offline):
 def test_columns_of_several_tickers_get_both_labels(offline):
     file = offline.write("a.csv", "Price,Close,Close,Open\nTicker,A,B,A\nDatetime,,,\n2025-03-04 09:30:00,1.5,2.5,1\n")
     assert list(offline.infer(file)) == ["Datetime", "Close_A", "Close_B", "Open_A"]
+
+
+def test_text_that_is_malformed_in_its_encoding_is_refused(offline):
+    offline.create(id=INTEGER, note=STRING)
+    csv, ndjson = "id,note\n1,a{}b\n", '{{"id":1,"note":"a{}b"}}\n'
+    for text in csv, ndjson:
+        offline.refuse(offline.write("a", text.format("\ud800").encode("utf-16", "surrogatepass")), says=["malformed in its encoding"])
+    offline.refuse(offline.write("b", b"id,note\n1,a\x81 b\n"), "--encoding", "shift_jis", says=["malformed in its encoding"])
+    offline.ingest(offline.write("c", csv.format("\ufffd").encode()))
+    offline.ingest(offline.write("d", csv.format("\U0001f600").encode("utf-16")))
+    assert offline.columns()["note"] == ["a\ufffdb", "a\U0001f600b"]

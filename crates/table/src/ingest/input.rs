@@ -193,6 +193,27 @@ fn decode<R: Read>(input: R, options: &IngestOptions) -> impl Read + use<R> {
         .build(input)
 }
 
+/// Converted text, which fails at the replacement character that the decoder writes for malformed input.
+struct ConvertedText<R> {
+    text: R,
+    last_bytes: [u8; 3],
+}
+
+impl<R: Read> Read for ConvertedText<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.text.read(buffer)?;
+        for byte in &buffer[..length] {
+            self.last_bytes = [self.last_bytes[1], self.last_bytes[2], *byte];
+            if self.last_bytes == "\u{fffd}".as_bytes() {
+                let reason =
+                    "the text is malformed in its encoding, or has U+FFFD; check --encoding, or save it as UTF-8";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+            }
+        }
+        Ok(length)
+    }
+}
+
 /// Copies `input` to an unlinked file in the temporary directory, positioned at its start.
 fn spool(mut input: impl Read) -> io::Result<File> {
     let mut file = tempfile::tempfile()?;
@@ -309,7 +330,13 @@ impl InputMember {
 
     /// Returns the content as UTF-8, without a byte order mark.
     pub(super) fn into_text(self, options: &IngestOptions) -> TextInput {
-        BufReader::with_capacity(256 << 10, Box::new(decode(self.into_stream(), options)))
+        let has_utf16_mark = matches!(self.prefix[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+        let is_converted = has_utf16_mark || options.encoding.and_then(IngestEncoding::source).is_some();
+        let text = decode(self.into_stream(), options);
+        BufReader::with_capacity(
+            256 << 10,
+            if is_converted { Box::new(ConvertedText { text, last_bytes: [0; 3] }) } else { Box::new(text) },
+        )
     }
 
     /// Returns the content as a seekable file.
