@@ -71,6 +71,10 @@ pub enum BrokerError {
     #[error("control API: {0}")]
     #[diagnostic(forward(0))]
     ControlAddress(ListenError),
+    /// Startup error: the address for PostgreSQL clients cannot be served.
+    #[error("PostgreSQL protocol: {0}")]
+    #[diagnostic(forward(0))]
+    PostgresAddress(ListenError),
     /// Startup error: the Unix socket for clients cannot be created.
     #[error("cannot listen on {}: {source}", path.display())]
     #[diagnostic(

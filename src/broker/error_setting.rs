@@ -27,6 +27,7 @@ impl BrokerError {
             Self::TooManyShards { .. } => ConfigKey::Cores,
             Self::Listen(ListenError::Io { .. }) => ConfigKey::Listen,
             Self::ControlAddress(ListenError::Io { .. }) | Self::AddressConflict { .. } => ConfigKey::ControlListen,
+            Self::PostgresAddress(ListenError::Io { .. }) => ConfigKey::PostgresListen,
             Self::Auth(AuthError::Io { path, .. })
             | Self::Tls(TlsConfigError::File { path, .. } | TlsConfigError::Pair { key: path, .. }) => {
                 key_with_path(path, config)?

@@ -95,9 +95,7 @@ pub(crate) fn config_warnings(config: &BrokerConfig) -> impl Iterator<Item = Con
 /// Listen addresses that no local interface has. Ports are not checked: a broker that is about to be replaced may still
 /// hold them.
 fn unavailable_addresses(config: &BrokerConfig) -> impl Iterator<Item = ConfigValueError> {
-    let addresses = [(ConfigKey::Listen, Some(config.listen)), (ConfigKey::ControlListen, config.control_listen)];
-    addresses.into_iter().filter_map(|(key, address)| {
-        let mut address = address?;
+    config.listen_addresses().filter_map(|(key, mut address)| {
         address.set_port(0);
         let Err(ListenError::Io { source, .. }) = bind_listeners(address, 1) else { return None };
         Some(UnusableSettingError::AddressNotLocal { ip: address.ip(), source }.for_key(key))

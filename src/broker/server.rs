@@ -19,7 +19,7 @@ mod stream_tests;
 mod tests;
 mod upgrade;
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::AtomicIsize;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -53,10 +53,10 @@ use super::disk_guard::DiskGuard;
 use super::embed::{BrokerHandle, BrokerLink, BrokerServices, HostSettings};
 use super::error::BrokerError;
 use super::host::limits;
-use super::host::sockets::{BoundSockets, RetainedListeners};
+use super::host::sockets::{BoundSockets, RetainedListeners, listen_for_postgres};
 use super::host::unix_socket::UnixSocketListener;
 use super::node_admin::{BrokerNodeAdmin, client_url};
-use super::query::broker_sql_service;
+use super::query::{PostgresServer, broker_sql_service};
 use super::replication::{NodeRouter, ReplicationNode, probe_leader};
 use super::root_watchdog::DataRootWatchdog;
 use super::{placement, security};
@@ -72,6 +72,7 @@ pub(crate) struct RunningBroker {
     node: Arc<Watched<NodeStatus>>,
     process: Arc<ProcessState>,
     http: HttpServerHandle,
+    postgres: Option<PostgresServer>,
     peers: Vec<ShardHandle<SessionInboxMessage>>,
     threads: Vec<ShardThread>,
     writer: JournalWriter,
@@ -121,6 +122,7 @@ impl RunningBroker {
         }
         let ProcessSetup { config, plan, process, authenticator, ktls, certificates, credential_watcher, sockets } =
             ProcessSetup::new(config, &host)?;
+        let postgres_socket = listen_for_postgres(&config, &sockets)?;
         let (config, shards) = (&config, plan.shards.len());
         let reader_threads = limits::reader_threads(config, &plan);
         let RecoveredRoot { journal, replication, lake, storage_faults, failures, managed, recorded, streams: built } =
@@ -203,6 +205,7 @@ impl RunningBroker {
         let handle = BrokerHandle::new(BrokerLink {
             address: sockets.addresses[0],
             control_address: sockets.control_address(),
+            postgres_address: postgres_socket.as_ref().map(|(address, _)| *address),
             runtime: http.runtime().clone(),
             services: Arc::downgrade(&services),
             table: Arc::clone(&table),
@@ -222,6 +225,7 @@ impl RunningBroker {
             node: Arc::clone(&process.node),
             process,
             http,
+            postgres: None,
             peers,
             threads: Vec::new(),
             writer,
@@ -246,7 +250,8 @@ impl RunningBroker {
             handle,
             watchdog: DataRootWatchdog::new(&path, &[CATALOG_FILE]),
         };
-        if let Err(error) = broker.start_accepting(config, sockets, inboxes, &table) {
+        let accepting = broker.start_accepting(config, sockets, inboxes, &table);
+        if let Err(error) = accepting.and_then(|()| broker.start_postgres(postgres_socket)) {
             return Err(broker.abort_start(error));
         }
         start_console_sampler(&broker.http, senders[0].clone(), console);
@@ -322,6 +327,14 @@ impl RunningBroker {
             writer: Some(&self.writer),
         };
         launcher.start(listening, inboxes, context, &mut self.threads)
+    }
+
+    fn start_postgres(&mut self, socket: Option<(SocketAddr, TcpListener)>) -> Result<(), BrokerError> {
+        let Some((address, listener)) = socket else { return Ok(()) };
+        let plan = self.plan.clone();
+        let started = PostgresServer::start(listener, self.http.clone(), move || enter_background(&plan, BackgroundNiceLevel::Lowest));
+        self.postgres = Some(started.map_err(|source| BrokerError::PostgresAddress(ListenError::Io { address, source }))?);
+        Ok(())
     }
 
     /// Starts the streams declared through the control API, and the threads that start and stop streams from now on.

@@ -74,6 +74,9 @@ pub(crate) struct ConfigOverrideCliArgs {
     /// Second listen address, which alone serves the control API [default: none]
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = streamcast_config::parse_listen)]
     pub control_listen: Option<SocketAddr>,
+    /// Listen address for PostgreSQL clients [default: none]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = streamcast_config::parse_listen)]
+    pub postgres_listen: Option<SocketAddr>,
     /// Unix socket that serves the same as --listen, without TLS [default: none]
     #[arg(long, value_name = "PATH")]
     pub unix_socket: Option<PathBuf>,
@@ -183,6 +186,7 @@ impl ConfigOverrideCliArgs {
         });
         config.listen = self.listen.unwrap_or(config.listen);
         config.control_listen = self.control_listen.or(config.control_listen);
+        config.postgres_listen = self.postgres_listen.or(config.postgres_listen);
         config.unix_socket = self.unix_socket.or(config.unix_socket.take());
         config.busy_poll |= self.busy_poll;
         config.insecure |= self.insecure;

@@ -5,18 +5,23 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::options::DemoOptions;
 use super::root::DemoDataRoot;
-use super::streams::{HOST, TRADES, table as table_of};
+use super::streams::{HOST, QUOTES, TRADES, table as table_of};
 use crate::shell::shell_word;
 
 /// The example query. It has no characters that are special inside a shell's double quotes.
 const MINUTE_BARS: &str = "
-  SELECT date_trunc('minute', streamcast_ts) AS minute,
-         first_value(price ORDER BY litelink_offset) AS open, max(price) AS high,
-         min(price) AS low, last_value(price ORDER BY litelink_offset) AS close, count(*) AS trades
+  SELECT time_bucket('1 minute', time) AS minute, first(price, time) AS open, max(price) AS high,
+         min(price) AS low, last(price, time) AS close, count(*) AS trades
   FROM trades WHERE symbol = 'BTC-USD' GROUP BY minute ORDER BY minute";
 
+/// The example for psql, with the same restriction.
+const TRADES_WITH_QUOTES: &str = "
+  SELECT t.time, t.symbol, price, bid, ask FROM trades t
+  ASOF JOIN quotes q MATCH_CONDITION (t.time >= q.time) ON t.symbol = q.symbol
+  ORDER BY t.time DESC LIMIT 5";
+
 /// Renders the banner for a broker that listens on `address`.
-pub(crate) fn banner(options: &DemoOptions, address: SocketAddr, root: &DemoDataRoot) -> String {
+pub(crate) fn banner(options: &DemoOptions, address: SocketAddr, postgres: Option<SocketAddr>, root: &DemoDataRoot) -> String {
     let at = reachable(address);
     let rate = options.rate_rows_per_s;
     let kept = if root.is_temporary() { "removed on exit" } else { "kept" };
@@ -31,6 +36,10 @@ pub(crate) fn banner(options: &DemoOptions, address: SocketAddr, root: &DemoData
         table_of(&table, TRADES).display().to_string().replace('\'', "''")
     );
     let duckdb = format!("python3 - <<'END'    # pip install duckdb\nimport duckdb\nprint(duckdb.sql(\"{sql}\"))\nEND");
+    let psql = postgres.map(reachable).map(|at| {
+        format!("Each trade with the quote at its time:\n\npsql -h {} -p {} -c \"{TRADES_WITH_QUOTES}\"\n\n  ", at.ip(), at.port())
+    });
+    let psql = psql.unwrap_or_default();
     let program = program();
     let root_word = shell_word(&root.path().display().to_string());
     let mut text = String::new();
@@ -40,11 +49,12 @@ pub(crate) fn banner(options: &DemoOptions, address: SocketAddr, root: &DemoData
          Console   http://{at}/\n  \
          Prices    http://{at}/#/sql?stream={TRADES}&refresh\n  \
          Streams   {TRADES}: a simulated market, about {rate} rows/s\n            \
+         {QUOTES}: its bid and ask before each trade\n            \
          {HOST}: this machine, 4 rows/s\n  \
          Data      {} ({kept})\n\n  \
          Minute bars up to the last acknowledged trade:\n\n\
          {program} query --root {root_word} \"{MINUTE_BARS}\"\n\n  \
-         Subscribe to the trades from the beginning:\n\n\
+         {psql}Subscribe to the trades from the beginning:\n\n\
          wscat -c 'ws://{at}/{TRADES}?offset=0'\n\n\
          {program} subscribe 'ws://{at}/{TRADES}' --offset earliest --where '{filter}'\n\n\
          python3 - <<'END'    # pip install streamcast==0.26.0\n{python}\nEND\n\n  \
@@ -87,10 +97,11 @@ mod tests {
     #[test]
     fn banner_shows_reachable_addresses() {
         let root = DemoDataRoot::new(None).expect("a directory");
-        let text = banner(&DemoOptions::default(), SocketAddr::from(([0, 0, 0, 0], 8_765)), &root);
+        let text = banner(&DemoOptions::default(), SocketAddr::from(([0, 0, 0, 0], 8_765)), Some(([0, 0, 0, 0], 8_432).into()), &root);
         assert!(!text.contains("0.0.0.0"));
         for line in [
             "Console   http://127.0.0.1:8765/",
+            "psql -h 127.0.0.1 -p 8432",
             "wscat -c 'ws://127.0.0.1:8765/trades?offset=0'",
             "    async with streamcast.connect(\"ws://127.0.0.1:8765/trades\", offset=0) as rows:",
         ] {

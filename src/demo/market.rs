@@ -22,6 +22,8 @@ const SIGN_PERSISTENCE: f64 = 0.72;
 const SIZE_TAIL: f64 = 1.6;
 /// Largest trade size, as a multiple of the median.
 const MAX_SIZE_MEDIANS: f64 = 5_000.0;
+/// Time from a quote to the trade against it.
+const QUOTE_LEAD_US: i64 = 20;
 
 /// One trade of the simulated market.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -38,6 +40,8 @@ pub(crate) struct SimulatedTrade {
     pub amount: f64,
     /// 1 if the buyer was the aggressor, -1 if the seller was.
     pub side: i32,
+    /// The best bid and ask just before the trade, which has one of these prices.
+    pub quote: (f64, f64),
 }
 
 /// Deterministic generator of trades for several instruments.
@@ -112,13 +116,14 @@ impl SimulatedInstrument {
         let amount = self.amount(random);
         let tick = self.instrument.tick();
         let half_spread = self.path.half_spread(tick);
-        let price = self.path.price() + f64::from(self.last_side) * half_spread;
+        let [bid, ask] = [-half_spread, half_spread].map(|distance| self.instrument.to_tick(self.path.price() + distance));
         self.path.apply_impact(f64::from(self.last_side), amount / self.instrument.median_amount);
         SimulatedTrade {
             event_us,
             symbol: self.instrument.symbol,
             venue: random.weighted_index(&self.instrument.venue_weights).map_or(VENUES[0], |index| VENUES[index]),
-            price: self.instrument.to_tick(price),
+            price: if self.last_side > 0 { ask } else { bid },
+            quote: (bid, ask),
             amount,
             side: self.last_side,
         }
@@ -145,12 +150,11 @@ impl DemoRowGenerator for DemoMarketSimulator {
 
     fn write_row(&mut self, out: &mut String) {
         let trade = self.next_trade();
-        // Format the trade as JSON by hand: symbols and venues are constants that need no escaping, and `{:?}` prints
-        // the shortest form of a float, with a decimal point.
+        // Symbols and venues are constants that need no escaping.
         let _ = write!(
             out,
-            r#"{{"event_ts":{},"symbol":"{}","venue":"{}","price":{:?},"amount":{:?},"side":{}}}"#,
-            trade.event_us, trade.symbol, trade.venue, trade.price, trade.amount, trade.side
+            r#"{{"time":"{}","symbol":"{}","venue":"{}","price":"{:.5}","amount":"{:.4}","side":{}}}"#,
+            rfc3339(trade.event_us), trade.symbol, trade.venue, trade.price, trade.amount, trade.side
         );
     }
 
@@ -158,6 +162,29 @@ impl DemoRowGenerator for DemoMarketSimulator {
         let late_us = now_us.saturating_sub(self.next_at_us()).max(0);
         self.start_us = self.start_us.saturating_add(late_us);
     }
+}
+
+/// The quotes of a market. With the same seed and start as the trades, each precedes its trade.
+pub(crate) struct DemoQuotes(pub(crate) DemoMarketSimulator);
+
+impl DemoRowGenerator for DemoQuotes {
+    fn due_us(&self) -> i64 {
+        self.0.due_us() - QUOTE_LEAD_US
+    }
+
+    fn write_row(&mut self, out: &mut String) {
+        let time = rfc3339(self.due_us());
+        let SimulatedTrade { symbol, quote: (bid, ask), .. } = self.0.next_trade();
+        let _ = write!(out, r#"{{"time":"{time}","symbol":"{symbol}","bid":"{bid:.5}","ask":"{ask:.5}"}}"#);
+    }
+
+    fn skip_to(&mut self, now_us: i64) {
+        self.0.skip_to(now_us);
+    }
+}
+
+fn rfc3339(unix_us: i64) -> impl std::fmt::Display {
+    chrono::DateTime::from_timestamp_micros(unix_us).unwrap_or_default().format("%Y-%m-%dT%H:%M:%S%.6fZ")
 }
 
 #[cfg(test)]

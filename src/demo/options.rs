@@ -9,7 +9,7 @@ use streamcast_config::{CpuAffinityOptions, LoggingConfig};
 pub(super) const MIN_RATE_ROWS_PER_S: f64 = 1.0;
 /// Highest allowed trade rate, in rows per second.
 pub(super) const MAX_RATE_ROWS_PER_S: f64 = 100_000.0;
-/// Default trade rate, in rows per second. The log then grows by about 2 MB per minute.
+/// Default trade rate, in rows per second. The log then grows by about 3 MB per minute.
 pub(crate) const DEFAULT_RATE_ROWS_PER_S: f64 = 200.0;
 
 /// Options of the `demo` command.
@@ -19,6 +19,8 @@ pub(crate) struct DemoOptions {
     pub root: Option<PathBuf>,
     /// Listen address; port 0 picks a free port.
     pub listen: SocketAddr,
+    /// Listen address for PostgreSQL clients; `None` in a build without SQL.
+    pub postgres_listen: Option<SocketAddr>,
     /// Mean trades per second, from 1 to 100,000.
     pub rate_rows_per_s: f64,
     /// Seed of the market simulation. `None` picks a new seed on every run.
@@ -38,6 +40,7 @@ impl Default for DemoOptions {
         Self {
             root: None,
             listen: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8765),
+            postgres_listen: None,
             rate_rows_per_s: DEFAULT_RATE_ROWS_PER_S,
             seed: None,
             cores: CpuAffinityOptions::default(),

@@ -9,8 +9,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// Number of temporary directory names to try before giving up.
 const MAX_TRIES: u32 = 16;
 
-/// Marker file that identifies a data root created by the demo. It is not a valid stream name.
-const MARKER_FILE: &str = ".demo";
+/// Marker file that identifies a data root created by a demo with the current schemas. It is not a valid stream name.
+const MARKER_FILE: &str = ".demo-2";
 
 /// The demo's data root. A temporary one is removed recursively on drop.
 pub(crate) struct DemoDataRoot {

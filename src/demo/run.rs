@@ -1,4 +1,4 @@
-//! Runs the demo: prepares a data root, starts a broker and publishes the two streams.
+//! Runs the demo: prepares a data root, starts a broker and publishes the streams.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,16 +11,18 @@ use tokio::runtime::Handle;
 
 use super::banner::{banner, reachable};
 use super::host::HostMetricsGenerator;
-use super::market::DemoMarketSimulator;
+use super::market::{DemoMarketSimulator, DemoQuotes};
 use super::options::{DemoOptions, MAX_RATE_ROWS_PER_S, MIN_RATE_ROWS_PER_S};
 use super::publisher::{DemoClock, publish};
 use super::root::DemoDataRoot;
-use super::streams::{HOST, TRADES, config};
+use super::streams::{HOST, QUOTES, TRADES, config};
 
 /// The address and runtime of the demo's broker, once it is serving.
 pub(crate) struct DemoBrokerHandle {
     /// The broker's listen address.
     pub address: SocketAddr,
+    /// The address for PostgreSQL clients.
+    pub postgres_address: Option<SocketAddr>,
     /// The broker's background runtime, on which the demo's publishers run.
     pub runtime: Handle,
 }
@@ -37,7 +39,7 @@ pub(crate) enum DemoError<E: miette::Diagnostic + 'static> {
     #[diagnostic(code(demo_temp_dir), help("Name a directory with --root."))]
     TempDir(#[source] std::io::Error),
     /// Error: the demo refuses a `--root` directory that is not empty and was not created by an earlier demo.
-    #[error("{} is not empty and was not created by a demo", .0.display())]
+    #[error("{} is not empty and was not created by a demo of this version", .0.display())]
     #[diagnostic(
         code(demo_root_in_use),
         help("Name a new directory with --root, so that no real stream gets demo rows.")
@@ -69,12 +71,13 @@ where
         return Err(DemoError::RootInUse(root.path().to_owned()));
     }
     let config = config(options, root.path().to_owned());
-    let (demo_options, render_banner, used) = (options.clone(), banner_for(options, &root), Arc::clone(&root));
+    let demo_options = options.clone();
+    let used = Arc::clone(&root);
     let ready = move |serving: DemoBrokerHandle| {
         // Write the marker file that lets later demos reuse this directory only once the broker is serving. After a
         // failed start, the directory may later be used for real data.
         used.mark();
-        crate::broker::announce(&render_banner(serving.address));
+        crate::broker::announce(&banner(&demo_options, serving.address, serving.postgres_address, &used));
         if let Err(error) = start_publishers(&demo_options, &serving) {
             tracing::error!(error = %error.coded(), "cannot start the demo's publishers");
         }
@@ -84,19 +87,14 @@ where
     served.map_err(DemoError::Broker)
 }
 
-/// Renders the demo's startup banner now, and returns a closure that fills in the listen address once it is known.
-fn banner_for(options: &DemoOptions, root: &DemoDataRoot) -> impl FnOnce(SocketAddr) -> String + Send + 'static {
-    const PLACEHOLDER: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)), 9);
-    let text = banner(options, PLACEHOLDER, root);
-    move |address| text.replace(&PLACEHOLDER.to_string(), &reachable(address).to_string())
-}
-
 fn start_publishers(options: &DemoOptions, serving: &DemoBrokerHandle) -> Result<(), ClientError> {
     let address = |stream: &str| StreamAddress::parse(&format!("ws://{}/{stream}", reachable(serving.address)));
     let clock = DemoClock::start();
     let seed = options.seed.unwrap_or_else(|| fastrand::u64(..));
-    let market = DemoMarketSimulator::new(seed, clock.now_us(), options.rate_rows_per_s);
-    serving.runtime.spawn(publish(address(TRADES)?, market, clock));
+    let start_us = clock.now_us();
+    let market = || DemoMarketSimulator::new(seed, start_us, options.rate_rows_per_s);
+    serving.runtime.spawn(publish(address(QUOTES)?, DemoQuotes(market()), clock));
+    serving.runtime.spawn(publish(address(TRADES)?, market(), clock));
     serving.runtime.spawn(publish(address(HOST)?, HostMetricsGenerator::new(clock.now_us()), clock));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Schemas and broker configuration of the demo's two streams.
+//! Schemas and broker configuration of the demo's streams.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,8 +10,12 @@ use super::options::DemoOptions;
 
 /// Name of the stream of simulated trades.
 pub(crate) const TRADES: &str = "trades";
+/// Name of the stream of simulated quotes.
+pub(crate) const QUOTES: &str = "quotes";
 /// Name of the stream of this machine's telemetry.
 pub(crate) const HOST: &str = "host";
+
+const PRICE_FORMAT: &str = "decimal(12,5)";
 
 /// Flush interval; short, so that the demo's Iceberg tables grow visibly.
 const FLUSH_EVERY: Duration = Duration::from_secs(10);
@@ -27,6 +31,7 @@ pub(crate) fn table(root: &Path, stream: &str) -> PathBuf {
 pub(crate) fn config(options: &DemoOptions, root: PathBuf) -> BrokerConfig {
     BrokerConfig {
         listen: options.listen,
+        postgres_listen: options.postgres_listen,
         root,
         cores: options.cores.clone(),
         insecure: options.insecure,
@@ -37,7 +42,7 @@ pub(crate) fn config(options: &DemoOptions, root: PathBuf) -> BrokerConfig {
             publish_every: PUBLISH_EVERY,
             ..TableMaintenanceConfig::default()
         },
-        streams: vec![stream(TRADES, trades_schema(), true).with_key(&["symbol"]), stream(HOST, host_schema(), false)],
+        streams: vec![stream(TRADES, trades_schema(), true).with_key(&["symbol"]), stream(QUOTES, quotes_schema(), true).with_key(&["symbol"]), stream(HOST, host_schema(), false)],
         ..BrokerConfig::default()
     }
 }
@@ -46,7 +51,7 @@ pub(crate) fn config(options: &DemoOptions, root: PathBuf) -> BrokerConfig {
 fn stream(name: &str, schema: Value, exactly_once: bool) -> StreamConfig {
     StreamConfig {
         exactly_once: Some(exactly_once),
-        sort_by: vec!["event_ts".to_owned()],
+        sort_by: vec!["time".to_owned()],
         max_replay: None,
         slow: SlowSubscriberPolicy::Replay,
         ..StreamConfig::new(name, Some(schema))
@@ -57,14 +62,27 @@ fn trades_schema() -> Value {
     json!({
         "type": "object",
         "properties": {
-            "event_ts": {"type": "integer"},
+            "time": {"type": "string", "format": "date-time"},
             "symbol": {"type": "string"},
             "venue": {"type": "string"},
-            "price": {"type": "number"},
-            "amount": {"type": "number"},
+            "price": {"type": "string", "format": PRICE_FORMAT},
+            "amount": {"type": "string", "format": "decimal(14,4)"},
             "side": {"type": "integer", "format": "int32"},
         },
-        "required": ["event_ts", "symbol", "venue", "price", "amount", "side"],
+        "required": ["time", "symbol", "venue", "price", "amount", "side"],
+    })
+}
+
+fn quotes_schema() -> Value {
+    json!({
+        "type": "object",
+        "properties": {
+            "time": {"type": "string", "format": "date-time"},
+            "symbol": {"type": "string"},
+            "bid": {"type": "string", "format": PRICE_FORMAT},
+            "ask": {"type": "string", "format": PRICE_FORMAT},
+        },
+        "required": ["time", "symbol", "bid", "ask"],
     })
 }
 
@@ -75,7 +93,7 @@ fn host_schema() -> Value {
     json!({
         "type": "object",
         "properties": {
-            "event_ts": {"type": "integer"},
+            "time": {"type": "integer", "format": "epoch-us"},
             "busy": number,
             "busy_per_core": {"type": "array", "items": {"type": "number"}},
             "run_queue_us": nullable,
@@ -92,7 +110,7 @@ fn host_schema() -> Value {
             "pressure_memory": nullable,
         },
         "required": [
-            "event_ts", "busy", "busy_per_core", "switches_per_s", "rx_bytes_per_s", "tx_bytes_per_s",
+            "time", "busy", "busy_per_core", "switches_per_s", "rx_bytes_per_s", "tx_bytes_per_s",
             "rx_packets_per_s", "tx_packets_per_s", "loopback_bytes_per_s", "memory_used_bytes",
         ],
     })
@@ -106,7 +124,7 @@ mod tests {
     fn demo_streams_are_valid_and_fully_replayable() {
         let config = config(&DemoOptions::default(), PathBuf::from("somewhere"));
         let names: Vec<&str> = config.streams.iter().map(|stream| &*stream.name).collect();
-        assert_eq!(names, [TRADES, HOST]);
+        assert_eq!(names, [TRADES, QUOTES, HOST]);
         for stream in &config.streams {
             assert!(stream.durable && stream.max_replay.is_none() && stream.slow == SlowSubscriberPolicy::Replay);
             let schema = stream.schema.as_ref().expect("a schema");

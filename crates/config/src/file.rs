@@ -54,6 +54,7 @@ struct TopLevelTomlKeys {
     io: IoBackend,
     busy_poll: Option<bool>,
     control_listen: Option<Spanned<String>>,
+    postgres_listen: Option<Spanned<String>>,
     unix_socket: Option<Spanned<String>>,
     unix_socket_mode: Option<BoundedInt<0, 0o777>>,
     insecure: Option<bool>,
@@ -122,6 +123,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
     let mut config = BrokerConfig {
         listen: top.listen.map_or(Ok(default.listen), address)?,
         control_listen: top.control_listen.map(address).transpose()?,
+        postgres_listen: top.postgres_listen.map(address).transpose()?,
         unix_socket: document.optional_path(top.unix_socket)?,
         unix_socket_mode: top.unix_socket_mode.map_or(default.unix_socket_mode, BoundedInt::as_u32),
         insecure: top.insecure.unwrap_or(default.insecure),

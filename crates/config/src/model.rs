@@ -74,6 +74,8 @@ pub struct BrokerConfig {
     pub registry: Option<StreamRegistryConfig>,
     /// Second HTTP listen address. If set, the control API is served only there.
     pub control_listen: Option<SocketAddr>,
+    /// Listen address for PostgreSQL clients.
+    pub postgres_listen: Option<SocketAddr>,
     /// Path of a Unix socket that serves the same as `listen`, without TLS.
     pub unix_socket: Option<PathBuf>,
     /// Permission bits of that socket's file. Clients need write permission.
@@ -109,7 +111,7 @@ impl BrokerConfig {
             listen, root, published, disk, cores, transport_max_bytes, max_row_bytes, max_unique_keys, keepalive, stats, group_rows, compression,
             max_connections, memory, reader_threads, stop_timeout, insecure, auth, tls, log, registry, control_listen,
             s3, lake, replication, query, quotas, io, allow_origins, unix_socket, unix_socket_mode,
-            busy_poll
+            busy_poll, postgres_listen
         }
     }
 }
@@ -142,6 +144,7 @@ impl Default for BrokerConfig {
             log: LoggingConfig::default(),
             registry: None,
             control_listen: None,
+            postgres_listen: None,
             unix_socket: None,
             unix_socket_mode: 0o660,
             s3: S3AccessConfig::default(),

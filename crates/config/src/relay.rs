@@ -132,6 +132,7 @@ impl BrokerConfig {
             (!self.streams.is_empty(), "a relay cannot have a `[[stream]]` of its own"),
             (self.replication.is_some(), "a relay has no journal for `[replication]`"),
             (self.registry.is_some() || self.control_listen.is_some(), "a relay has no control API of its own"),
+            (self.postgres_listen.is_some(), "a relay does not serve PostgreSQL clients"),
             (
                 self.relays.iter().any(|relay| relay.upstream.is_empty() || relay.streams.is_empty()),
                 "`upstream` and `streams` must not be empty",

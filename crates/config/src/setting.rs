@@ -19,6 +19,8 @@ pub enum ConfigKey {
     Listen,
     /// The configuration key `control_listen`: the control API's listen address.
     ControlListen,
+    /// The configuration key `postgres_listen`: the listen address for PostgreSQL clients.
+    PostgresListen,
     /// The configuration key `root`: the data root directory.
     Root,
     /// The top-level configuration key `published`: the default table location.
@@ -71,6 +73,7 @@ impl ConfigKey {
         match self {
             Self::Listen => "listen",
             Self::ControlListen => "control_listen",
+            Self::PostgresListen => "postgres_listen",
             Self::Root => "root",
             Self::Replication => "replication.mode",
             Self::Relay => "relay",
@@ -93,6 +96,7 @@ impl ConfigKey {
         match self {
             Self::Listen => from_file.listen == merged.listen,
             Self::ControlListen => from_file.control_listen == merged.control_listen,
+            Self::PostgresListen => from_file.postgres_listen == merged.postgres_listen,
             Self::Root => from_file.root == merged.root,
             Self::Relay => from_file.relays == merged.relays,
             Self::Cores => from_file.cores.cores == merged.cores.cores,

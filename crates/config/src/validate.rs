@@ -57,15 +57,23 @@ impl BrokerConfig {
         files.into_iter().filter_map(|(key, path)| Some((key, path.as_deref()?)))
     }
 
+    /// Returns the TCP addresses on which the broker listens, with their keys.
+    pub fn listen_addresses(&self) -> impl Iterator<Item = (ConfigKey, std::net::SocketAddr)> + use<> {
+        let addresses = [
+            (ConfigKey::Listen, Some(self.listen)),
+            (ConfigKey::ControlListen, self.control_listen),
+            (ConfigKey::PostgresListen, self.postgres_listen),
+        ];
+        addresses.into_iter().filter_map(|(key, address)| Some((key, address?)))
+    }
+
     /// Validates the configuration after command-line options were applied.
     ///
     /// # Errors
     /// Fails on a non-loopback address without authentication or `insecure`, on TLS without both certificate and key,
     /// and on settings that are unsafe with replication.
     pub fn check(&self) -> Result<(), ConfigValueError> {
-        let addresses = [(ConfigKey::Listen, Some(self.listen)), (ConfigKey::ControlListen, self.control_listen)];
-        let mut addresses = addresses.into_iter().filter_map(|(key, address)| Some((key, address?)));
-        let exposed = addresses.find(|(_, address)| !address.ip().to_canonical().is_loopback());
+        let exposed = self.listen_addresses().find(|(_, address)| !address.ip().to_canonical().is_loopback());
         if let Some((key, address)) = exposed.filter(|_| !self.insecure && !self.auth.is_enabled()) {
             return Err(ConfigValueError::new(key, &ConfigErrorKind::InsecureListen(address)));
         }

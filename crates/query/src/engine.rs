@@ -76,6 +76,13 @@ impl Default for QueryLimits {
 pub struct QueryRequest {
     /// A query, `EXPLAIN`, `DESCRIBE` or `SHOW TABLES` (docs/reference/sql.md).
     pub sql: String,
+    /// The values of `$1`, `$2` and so on (docs/reference/sql.md#parameters).
+    pub parameters: Vec<serde_json::Value>,
+    /// Whether to plan the statement without running it. The result then has no rows, and begins with a column for
+    /// each parameter. Values may be missing.
+    pub describes: bool,
+    /// The value of `current_user`.
+    pub user: String,
     /// Encoding of the result.
     pub format: OutputFormat,
     /// Highest offset that the query sees, in every table.
@@ -93,6 +100,9 @@ impl QueryRequest {
     pub fn new(sql: impl Into<String>, format: OutputFormat) -> Self {
         Self {
             sql: sql.into(),
+            parameters: Vec::new(),
+            describes: false,
+            user: "streamcast".to_owned(),
             format,
             as_of_offset: None,
             as_of_ts_us: None,

@@ -45,16 +45,20 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod catalog;
 mod engine;
 mod error;
 mod message;
 mod output;
+pub mod postgres;
 mod published;
 mod sandbox;
 mod scan;
+mod series;
 mod session;
 mod source;
 mod sql;
+mod tables;
 
 pub use engine::{QueryEngine, QueryEngineStats, QueryLimits, QueryOutput, QueryRequest};
 pub use error::QueryError;

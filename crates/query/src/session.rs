@@ -1,32 +1,32 @@
-//! Configures DataFusion, resolves table names and plans a statement.
+//! Configures DataFusion, and takes a statement through the steps of planning.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, BooleanArray, RecordBatch, StringArray};
-use arrow::datatypes::{DataType, Fields};
-use datafusion::catalog::TableProvider;
-use datafusion::common::TableReference;
+use arrow::datatypes::{Field, Fields, Schema};
+use datafusion::catalog::TableProvider as _;
 use datafusion::common::tree_node::TreeNode as _;
-use datafusion::datasource::{ViewTable, provider_as_source};
 use datafusion::error::Result as DataFusionResult;
 use datafusion::execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use datafusion::execution::{SendableRecordBatchStream, SessionState, SessionStateBuilder};
-use datafusion::logical_expr::{LogicalPlan, LogicalPlanBuilder};
+use datafusion::logical_expr::LogicalPlan;
 use datafusion::optimizer::analyzer::Analyzer;
-use datafusion::physical_plan::execute_stream;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
+use datafusion::physical_plan::{EmptyRecordBatchStream, execute_stream};
 use datafusion::prelude::{SQLOptions, SessionConfig};
-use datafusion::sql::parser::Statement;
 
 use crate::engine::{QueryLimits, QueryRequest};
 use crate::error::QueryError;
 use crate::output::sql_type_name;
+use crate::postgres::{PgScalar, PgType};
 use crate::sandbox::{self, GuardCalls, QueryControl, QueryMemoryPool};
-use crate::scan::{FileCache, StreamTable, UTC};
+use crate::scan::{FileCache, UTC};
+use crate::series::{self, SeriesPlanner};
 use crate::source::StreamSource;
-use crate::sql::{self, DialectAnalyzer, ParsedStatement, StatementKind};
+use crate::sql::{self, DialectAnalyzer, OffsetColumns, ParsedStatement, StatementKind};
+use crate::tables::{QueryTables, readable_streams};
 
 /// The functions, options and memory pool from which each query's session is cloned.
 pub(crate) struct SessionTemplate(SessionState);
@@ -69,6 +69,7 @@ impl SessionTemplate {
         let builder = SessionStateBuilder::new().with_config(config).with_runtime_env(environment);
         let mut state = builder.with_default_features().build();
         sql::register_functions(&mut state)?;
+        crate::catalog::register_functions(&mut state)?;
         Ok(Self(state))
     }
 
@@ -85,89 +86,69 @@ impl SessionTemplate {
         control: &Arc<QueryControl>,
     ) -> Result<SendableRecordBatchStream, QueryError> {
         let parsed = ParsedStatement::parse(&request.sql)?;
-        let mut streams = source.stream_names().await?;
         if parsed.kind() == StatementKind::ShowTables {
-            streams.sort_unstable();
-            let mut names = Vec::new();
-            for stream in streams {
-                if (request.may_read)(&stream) && source.has_table(&stream).await? {
-                    names.push(stream);
-                }
-            }
-            return single_batch(vec![("name", Arc::new(StringArray::from(names)))]);
+            let names = StringArray::from(readable_streams(source, request).await?);
+            return single_batch(vec![("name", Arc::new(names))]);
         }
-        let state = &self.0;
-        let mut tables: Vec<Arc<StreamTable>> = Vec::new();
-        let mut spellings = Vec::new();
-        for reference in table_references(state, parsed.statement())? {
-            // An unknown name may be a common table expression in another case, so errors are reported below.
-            if let Ok(stream) = resolve_stream(reference.table(), &streams, request)
-                && tables.iter().all(|table| table.name() != stream)
-            {
-                let table = StreamTable::new(&stream, source.snapshot(&stream).await?, request, files.clone())?;
-                spellings.push(stream);
-                collect_field_names(table.schema().fields(), &mut spellings);
-                tables.push(Arc::new(table));
-            }
-        }
-        if let (StatementKind::Describe, [table]) = (parsed.kind(), &tables[..]) {
+        let tables = QueryTables::open(&self.0, &parsed, source, request, files).await?;
+        if let (StatementKind::Describe, [table]) = (parsed.kind(), &tables.streams[..]) {
             return describe(table.schema().fields());
         }
-        let is_optimized = parsed.is_optimized();
-        let statement = parsed.with_spellings(&spellings, state)?;
-        let streams: Vec<String> = tables.iter().map(|table| table.name().to_owned()).collect();
-        let mut named = HashMap::new();
-        for reference in table_references(state, &statement)? {
-            let name = reference.table();
-            let stream = match resolve_stream(name, &streams, request) {
-                Err(_) if state.table_functions().contains_key(name) => continue,
-                resolved => resolved?,
-            };
-            if let Some(table) = tables.iter().find(|table| table.name() == stream) {
-                let table = narrow(state, table.clone(), request.row_condition.as_deref());
-                named.insert(name.to_owned(), table.map_err(QueryError::from_datafusion)?);
-            }
+        let count = parsed.parameter_count();
+        let given = request.parameters.len();
+        if given != count && !(request.describes && given < count) {
+            return Err(QueryError::Invalid(format!("the statement has {count} parameters, and {given} values were given")));
         }
-        start(state.clone(), named, statement, is_optimized, control).await.map_err(QueryError::from_datafusion)
+        let is_optimized = parsed.is_optimized();
+        let mut state = self.query_state(is_optimized, control);
+        let plan = |inferred: Option<&HashMap<usize, PgType>>| {
+            let statement = parsed.rewrite(&tables, request, inferred, &state)?;
+            let providers = tables.providers(&state, &statement, request)?;
+            sql::plan_statement(&state, providers, statement, control).map_err(QueryError::from_datafusion)
+        };
+        let mut inferred = HashMap::new();
+        if given < count || request.parameters.iter().any(sql::is_untyped) {
+            // Some statements can be planned only with their values, which are then text.
+            inferred = plan(None).ok().and_then(|plan| sql::infer_types(&plan).ok()).unwrap_or_default();
+        }
+        let plan = plan(Some(&inferred))?;
+        let started = async {
+            let plan = analyzable(plan, &mut state)?;
+            if request.describes {
+                let parameters = (1..=count).map(|number| {
+                    let declared = request.parameters.get(number - 1).and_then(sql::declared_type);
+                    declared.or(inferred.get(&number).copied()).unwrap_or(PgScalar::Text.into())
+                });
+                return describe_result(&state, plan, parameters);
+            }
+            start(state, &plan, is_optimized, control).await
+        };
+        started.await.map_err(QueryError::from_datafusion)
+    }
+
+    fn query_state(&self, is_optimized: bool, control: &Arc<QueryControl>) -> SessionState {
+        let mut analyzer_rules = Analyzer::new().rules;
+        analyzer_rules.insert(0, Arc::new(DialectAnalyzer));
+        analyzer_rules.push(Arc::new(GuardCalls(control.clone())));
+        let mut state = SessionStateBuilder::new_from_existing(self.0.clone())
+            .with_analyzer_rules(analyzer_rules)
+            .with_optimizer_rules(sandbox::add_optimizer_checkpoints(sql::logical_rules(is_optimized), control))
+            .with_physical_optimizer_rules(sql::physical_rules(is_optimized))
+            .with_query_planner(Arc::new(SeriesPlanner))
+            .build();
+        state.mark_start_execution();
+        state
     }
 }
 
-/// Returns a view of the rows of `table` that satisfy `condition`, or the table itself if there is none.
-fn narrow(
-    state: &SessionState,
-    table: Arc<StreamTable>,
-    condition: Option<&str>,
-) -> DataFusionResult<Arc<dyn TableProvider>> {
-    let Some(condition) = condition else { return Ok(table) };
-    let scan = LogicalPlanBuilder::scan(TableReference::bare(table.name()), provider_as_source(table), None)?;
-    let condition = state.create_logical_expr(condition, scan.schema())?;
-    Ok(Arc::new(ViewTable::new(scan.filter(condition)?.build()?, None)))
-}
-
-async fn start(
-    state: SessionState,
-    tables: HashMap<String, Arc<dyn TableProvider>>,
-    statement: Statement,
-    is_optimized: bool,
-    control: &Arc<QueryControl>,
-) -> DataFusionResult<SendableRecordBatchStream> {
-    let mut analyzer_rules = Analyzer::new().rules;
-    analyzer_rules.insert(0, Arc::new(DialectAnalyzer));
-    analyzer_rules.push(Arc::new(GuardCalls(control.clone())));
-    let mut state = SessionStateBuilder::new_from_existing(state)
-        .with_analyzer_rules(analyzer_rules)
-        .with_optimizer_rules(sandbox::add_optimizer_checkpoints(sql::logical_rules(is_optimized), control))
-        .with_physical_optimizer_rules(sql::physical_rules(is_optimized))
-        .build();
-    state.mark_start_execution();
-
-    let plan = sql::plan_statement(&state, tables, statement, control)?;
+/// Checks a new plan, completes it, and adapts the options of its session to it.
+fn analyzable(plan: LogicalPlan, state: &mut SessionState) -> DataFusionResult<LogicalPlan> {
     SQLOptions::new().with_allow_ddl(false).with_allow_dml(false).with_allow_statements(false).verify_plan(&plan)?;
     sandbox::check_plan(&plan)?;
     let options = state.config_mut().options_mut();
     let combines_rows = plan.exists(|node| {
-        use LogicalPlan::{Aggregate, Distinct, Join, Sort, Window};
-        Ok(matches!(node, Aggregate(_) | Distinct(_) | Join(_) | Sort(_) | Window(_)))
+        use LogicalPlan::{Aggregate, AsOfJoin, Distinct, Join, Sort, Window};
+        Ok(matches!(node, Aggregate(_) | AsOfJoin(_) | Distinct(_) | Join(_) | Sort(_) | Window(_)))
     })?;
     if !combines_rows {
         // One partition returns the rows in stored order.
@@ -177,47 +158,44 @@ async fn start(
         // A scan that runs again would keep the filter of its previous run.
         options.optimizer.enable_topk_dynamic_filter_pushdown = false;
     }
+    series::add_gap_fills(plan)
+}
+
+async fn start(
+    mut state: SessionState,
+    plan: &LogicalPlan,
+    is_optimized: bool,
+    control: &Arc<QueryControl>,
+) -> DataFusionResult<SendableRecordBatchStream> {
     control.checkpoint()?;
-    let plan = sql::break_ties(state.optimize(&plan)?)?;
+    let mut offsets = OffsetColumns::default();
+    let plan = sql::break_ties(state.optimize(plan)?, &mut offsets)?;
+    let mut plan = series::lower_as_of_joins(plan, &mut offsets, is_optimized)?;
+    if is_optimized {
+        plan = series::use_time_order(sql::use_fast_picks(plan)?)?;
+    }
+    if series::has_ordered_scan(&plan)? {
+        state.config_mut().options_mut().optimizer.enable_round_robin_repartition = false;
+    }
     let plan = sandbox::add_inner_checkpoints(plan, control)?;
     control.finish_planning();
     let physical = state.query_planner().create_physical_plan(&plan, &state).await?;
     execute_stream(sandbox::add_checkpoints(physical, &plan, control)?, state.task_ctx())
 }
 
-/// Returns the distinct names in the statement's `FROM` clauses, except those of common table expressions.
-fn table_references(state: &SessionState, statement: &Statement) -> Result<Vec<TableReference>, QueryError> {
-    let references = state.resolve_table_references(statement).map_err(QueryError::from_datafusion)?;
-    match references.iter().find(|reference| reference.schema().is_some()) {
-        Some(qualified) => Err(QueryError::UnknownTable(qualified.to_string())),
-        None => Ok(references),
-    }
-}
-
-/// Finds the readable stream called `name`, ignoring case if there is no exact match. The error does not depend on
-/// the existence of streams that the caller may not read.
-fn resolve_stream(name: &str, streams: &[String], request: &QueryRequest) -> Result<String, QueryError> {
-    let similar = streams.iter().filter(|stream| stream.eq_ignore_ascii_case(name) && (request.may_read)(stream));
-    let similar: Vec<&String> = similar.collect();
-    match similar[..] {
-        _ if similar.iter().any(|stream| *stream == name) => Ok(name.to_owned()),
-        [only] => Ok(only.clone()),
-        _ if (request.may_read)(name) => Err(QueryError::UnknownTable(name.to_owned())),
-        _ => Err(QueryError::Forbidden(name.to_owned())),
-    }
-}
-
-fn collect_field_names(fields: &Fields, names: &mut Vec<String>) {
-    for field in fields {
-        names.push(field.name().clone());
-        let mut data_type = field.data_type();
-        while let DataType::List(inner) | DataType::Map(inner, _) = data_type {
-            data_type = inner.data_type();
-        }
-        if let DataType::Struct(children) = data_type {
-            collect_field_names(children, names);
-        }
-    }
+/// Returns no rows, with a column for each parameter and then the columns of the result.
+fn describe_result(
+    state: &SessionState,
+    plan: LogicalPlan,
+    parameters: impl Iterator<Item = PgType>,
+) -> DataFusionResult<SendableRecordBatchStream> {
+    let analyzed = match plan {
+        LogicalPlan::Explain(_) => plan,
+        _ => state.analyzer().execute_and_check(plan, state.config_options(), |_, _| {})?,
+    };
+    let parameters = (1..).zip(parameters).map(|(number, it)| Arc::new(Field::new(format!("${number}"), it.arrow(), true)));
+    let fields: Fields = parameters.chain(analyzed.schema().fields().iter().cloned()).collect();
+    Ok(Box::pin(EmptyRecordBatchStream::new(Arc::new(Schema::new(fields)))))
 }
 
 fn describe(fields: &Fields) -> Result<SendableRecordBatchStream, QueryError> {

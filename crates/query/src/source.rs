@@ -38,6 +38,14 @@ pub trait StreamSource: Send + Sync {
     /// # Errors
     /// [`QueryError::UnknownTable`] if the stream no longer exists, or [`QueryError::Read`].
     async fn snapshot(&self, stream: &str) -> Result<StreamSnapshot, QueryError>;
+
+    /// Like [`snapshot`](Self::snapshot), for a listing of columns. No rows are read from the result.
+    ///
+    /// # Errors
+    /// As for [`snapshot`](Self::snapshot).
+    async fn snapshot_for_schema(&self, stream: &str) -> Result<StreamSnapshot, QueryError> {
+        self.snapshot(stream).await
+    }
 }
 
 /// The rows of one stream at one moment. Each offset is in at most one file or unsealed range.

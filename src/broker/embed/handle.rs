@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::{FutureExt as _, TryStreamExt as _};
 use serde::de::DeserializeOwned;
-use streamcast_api::{NodeAdmin, SqlError, SqlRequest, SqlService};
+use streamcast_api::{NodeAdmin, SqlCaller, SqlError, SqlRequest, SqlService};
 use streamcast_config::StreamConfig;
 use streamcast_journal::JobSender;
 use streamcast_proto::{is_internal_stream, json};
@@ -47,6 +47,7 @@ impl BrokerServices {
 pub(crate) struct BrokerLink {
     pub address: SocketAddr,
     pub control_address: Option<SocketAddr>,
+    pub postgres_address: Option<SocketAddr>,
     /// The runtime of the HTTP thread.
     pub runtime: Handle,
     pub services: Weak<BrokerServices>,
@@ -173,6 +174,12 @@ impl BrokerHandle {
         self.0.control_address
     }
 
+    /// The address for PostgreSQL clients, if `postgres_listen` is set.
+    #[must_use]
+    pub fn postgres_address(&self) -> Option<SocketAddr> {
+        self.0.postgres_address
+    }
+
     /// The runtime that runs HTTP and other background work.
     pub(crate) fn runtime(&self) -> &Handle {
         &self.0.runtime
@@ -263,8 +270,17 @@ impl BrokerHandle {
     /// [`StreamError::Query`], also without the `sql` feature, or [`StreamError::Serde`] if a row does not fit `T`.
     /// [`StreamError::Unavailable`] if a replicated broker cannot confirm that it still leads.
     pub async fn query<T: DeserializeOwned>(&self, sql: &str) -> Result<Vec<T>, StreamError> {
+        self.query_with(sql, &[]).await
+    }
+
+    /// Like [`Self::query`], with the values of `$1`, `$2` and so on (docs/reference/sql.md#parameters).
+    ///
+    /// # Errors
+    /// As for [`Self::query`].
+    pub async fn query_with<T: DeserializeOwned>(&self, sql: &str, parameters: &[serde_json::Value]) -> Result<Vec<T>, StreamError> {
         self.0.check_running()?;
-        let request = SqlRequest { sql: sql.to_owned(), format: Some("ndjson".to_owned()), ..SqlRequest::default() };
+        let format = Some("ndjson".to_owned());
+        let request = SqlRequest { sql: sql.to_owned(), parameters: parameters.to_vec(), format, ..SqlRequest::default() };
         let replication = self.0.replication.clone();
         let collect = |services: Arc<BrokerServices>| async move {
             if let Some(replication) = replication
@@ -273,7 +289,7 @@ impl BrokerHandle {
                 return Err(StreamError::Unavailable("this node may no longer lead its replication group".to_owned()));
             }
             let service = services.sql.as_ref().ok_or_else(SqlError::not_built)?;
-            let (mut output, mut text) = (service.execute(request, "", Arc::new(|_| true)).await?, Vec::new());
+            let (mut output, mut text) = (service.execute(request, "", SqlCaller::unrestricted()).await?, Vec::new());
             while let Some(chunk) = output.chunks.try_next().await? {
                 text.extend_from_slice(&chunk);
             }

@@ -225,6 +225,25 @@ impl BoundSockets {
     }
 }
 
+/// Listens on `postgres_listen`, if it is set. The socket is not kept over a restart, which closes all sessions anyway.
+///
+/// # Errors
+/// Fails if the address is in use, also by one of `own`, or is not loopback and there is no policy.
+pub(crate) fn listen_for_postgres(
+    config: &BrokerConfig,
+    own: &BoundSockets,
+) -> Result<Option<(SocketAddr, TcpListener)>, BrokerError> {
+    let Some(address) = config.postgres_listen else { return Ok(None) };
+    security::check_addresses(config, [address].into_iter())?;
+    // The broker's own sockets share their addresses, so the kernel would not refuse this one.
+    if own.addresses.iter().copied().chain(own.control_address()).any(|other| addresses_conflict(address, other)) {
+        return Err(BrokerError::PostgresAddress(ListenError::Io { address, source: io::ErrorKind::AddrInUse.into() }));
+    }
+    let bound = bind_listeners(address, 1).map_err(BrokerError::PostgresAddress)?;
+    let address = bound.address();
+    Ok(bound.listen().map_err(BrokerError::PostgresAddress)?.pop().map(|listener| (address, listener)))
+}
+
 /// Distributes listeners over the shards round-robin.
 fn distribute<T>(listeners: Vec<T>, shards: usize) -> Vec<Vec<T>> {
     let mut distribute: Vec<Vec<T>> = (0..shards).map(|_| Vec::new()).collect();

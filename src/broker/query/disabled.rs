@@ -1,8 +1,10 @@
 //! Takes the place of `service.rs` in a build without the `sql` feature.
 
+use std::io;
+use std::net::TcpListener;
 use std::sync::Arc;
 
-use streamcast_api::{SqlError, SqlService};
+use streamcast_api::{HttpServerHandle, SqlError, SqlService};
 use streamcast_config::BrokerConfig;
 use streamcast_streams::StreamManager;
 use streamcast_sys::ThreadCpuAssignment;
@@ -13,4 +15,12 @@ pub(crate) fn broker_sql_service(_: &Arc<StreamManager>, _: &ThreadCpuAssignment
 
 pub(crate) fn local_sql_service(_: &BrokerConfig, _: Option<&str>) -> Result<Box<dyn SqlService>, SqlError> {
     Err(SqlError::not_built())
+}
+
+pub(crate) struct PostgresServer;
+
+impl PostgresServer {
+    pub(crate) fn start(_: TcpListener, _: HttpServerHandle, _: impl FnOnce()) -> io::Result<Self> {
+        Err(io::Error::other(SqlError::not_built()))
+    }
 }

@@ -8,6 +8,8 @@ mod service;
 mod source;
 
 #[cfg(not(feature = "sql"))]
-pub(crate) use disabled::{broker_sql_service, local_sql_service};
+pub(crate) use disabled::{PostgresServer, broker_sql_service, local_sql_service};
 #[cfg(feature = "sql")]
 pub(crate) use service::{broker_sql_service, local_sql_service};
+#[cfg(feature = "sql")]
+pub(crate) use streamcast_postgres::PostgresServer;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
-use streamcast_api::{SqlError, SqlErrorKind, SqlOutput, SqlRequest, SqlService, SqlServiceStats, StreamReadCheck};
+use streamcast_api::{SqlCaller, SqlError, SqlErrorKind, SqlOutput, SqlRequest, SqlService, SqlServiceStats};
 use streamcast_config::{BrokerConfig, QueryConfig};
 use streamcast_lake::{IncompleteRestoreMarker, TableMaintenanceService};
 use streamcast_proto::{TimeBound, is_s3_uri};
@@ -148,9 +148,9 @@ impl SqlService for EngineSqlService {
         &self,
         request: SqlRequest,
         accept: &str,
-        may_read: StreamReadCheck,
+        caller: SqlCaller,
     ) -> BoxFuture<'_, Result<SqlOutput, SqlError>> {
-        let request = engine_request(request, accept, may_read);
+        let request = engine_request(request, accept, caller);
         async move {
             let request = request?;
             let media_type = request.format.media_type();
@@ -179,8 +179,8 @@ impl SqlService for EngineSqlService {
     }
 }
 
-fn engine_request(request: SqlRequest, accept: &str, may_read: StreamReadCheck) -> Result<QueryRequest, SqlError> {
-    let SqlRequest { sql, format, as_of_offset, as_of_time } = request;
+fn engine_request(request: SqlRequest, accept: &str, caller: SqlCaller) -> Result<QueryRequest, SqlError> {
+    let SqlRequest { sql, parameters, describe, format, as_of_offset, as_of_time } = request;
     let format = match format {
         Some(name) => OutputFormat::from_name(&name).ok_or_else(|| {
             let known = OutputFormat::ALL.map(OutputFormat::name).join(", ");
@@ -195,7 +195,9 @@ fn engine_request(request: SqlRequest, accept: &str, may_read: StreamReadCheck) 
     };
     let as_of = as_of_time.map(|time| time.parse::<TimeBound>()).transpose().map_err(SqlError::invalid_request)?;
     let as_of_ts_us = as_of.map(|time| time.resolve(now_us()));
-    Ok(QueryRequest { sql, format, as_of_offset, as_of_ts_us, row_condition: None, may_read })
+    let defaults = QueryRequest::new(sql, format);
+    let user = caller.name.unwrap_or_else(|| defaults.user.clone());
+    Ok(QueryRequest { parameters, describes: describe, user, as_of_offset, as_of_ts_us, may_read: caller.may_read, ..defaults })
 }
 
 fn classify(error: QueryError) -> SqlError {

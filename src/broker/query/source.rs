@@ -32,8 +32,17 @@ impl StreamSource for DataRootSource {
     }
 
     async fn snapshot(&self, stream: &str) -> Result<StreamSnapshot, QueryError> {
+        self.capture(stream, self.copy_budget_bytes.load(Relaxed)).await
+    }
+
+    async fn snapshot_for_schema(&self, stream: &str) -> Result<StreamSnapshot, QueryError> {
+        self.capture(stream, 0).await
+    }
+}
+
+impl DataRootSource {
+    async fn capture(&self, stream: &str, max_copy_bytes: usize) -> Result<StreamSnapshot, QueryError> {
         let (lake, manager, name) = (self.lake.clone(), self.manager.clone(), stream.to_owned());
-        let max_copy_bytes = self.copy_budget_bytes.load(Relaxed);
         let snapshot = run_blocking(move || {
             if let Some(manager) = manager.upgrade() {
                 manager.wait_for_takeover(Some(&name)).map_err(|error| {
@@ -45,7 +54,7 @@ impl StreamSource for DataRootSource {
             snapshot.map_err(|error| QueryError::read(&name, error.coded()))?.ok_or(QueryError::UnknownTable(name))
         });
         let StreamReadSnapshot { offsets, holes, finished_logs, live_log, unsealed, lease } = snapshot.await?;
-        self.copy_budget_bytes.store(max_copy_bytes.saturating_sub(unsealed.copied_bytes()), Relaxed);
+        self.copy_budget_bytes.update(Relaxed, Relaxed, |bytes| bytes.saturating_sub(unsealed.copied_bytes()));
         let unsealed = (!unsealed.offsets().is_empty()).then(|| UnsealedRows {
             offsets: unsealed.offsets(),
             reader: Arc::new(UnsealedPages { stream: stream.to_owned(), rows: Arc::new(unsealed) }),

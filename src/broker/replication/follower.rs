@@ -1,5 +1,5 @@
-//! The threads of a serving follower: one applies the log and claims it when the leader is silent or gives way, the
-//! other starts replicas and evicts published rows.
+//! The threads of a serving follower: one applies the log and claims it when the leader is silent, unfit or
+//! unreachable, and the other starts replicas and evicts published rows.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,6 +18,7 @@ use tokio::runtime::Handle;
 use super::error::NodeError;
 use super::identity;
 use super::node::NodeEvent;
+use super::probes::count_replacement;
 use super::state::ReplicationState;
 use crate::broker::error::BrokerError;
 
@@ -121,18 +122,24 @@ impl LogApplier {
             if is_more {
                 continue;
             }
-            follower.set_fitness(self.state.fitness_to_claim());
-            if !follower.may_claim() {
+            let fitness = self.state.fitness_to_claim();
+            follower.set_fitness(fitness);
+            let is_replaceable = self.state.lock().leader.as_ref().is_some_and(|leader| leader.is_replaceable);
+            let replaces = is_replaceable && fitness == Fitness::Healthy && !follower.may_claim();
+            if !replaces && !follower.may_claim() {
                 self.runtime.block_on(follower.wait());
                 continue;
             }
             // A leader that offers the log still serves the connections that are forwarded to it.
             let is_offered = follower.has_offer();
-            if !is_offered {
+            if !is_offered && !replaces {
                 self.state.set_leader(None);
             }
-            match self.state.block_on_until_ended(&self.runtime, follower.claim()).transpose()? {
+            match self.state.block_on_until_ended(&self.runtime, follower.force_claim()).transpose()? {
                 Some(ClaimOutcome::Won(leader)) => {
+                    if replaces {
+                        count_replacement();
+                    }
                     self.state.set_leader(None);
                     return Ok(Some(NodeEvent::Elected(Box::new(leader))));
                 }
@@ -140,7 +147,7 @@ impl LogApplier {
                 None => return Ok(None),
             }
             // The slot may have gone to the same leader.
-            if !is_offered {
+            if !is_offered && !replaces {
                 self.state.set_leader(follower.leader());
             }
         }
@@ -163,7 +170,8 @@ impl LogApplier {
         let mut progress = self.state.lock();
         match record.content {
             RecordContent::Offer(fitness) => progress.is_leader_cut_off = fitness == Fitness::CutOff,
-            RecordContent::Transactions(_) | RecordContent::Checkpoint => {}
+            RecordContent::Transactions(_) => progress.transaction_records += 1,
+            RecordContent::Checkpoint => {}
             _ => progress.is_leader_cut_off = false,
         }
         progress.last_record_at = Some(Instant::now());

@@ -106,6 +106,8 @@ pub(super) struct Progress {
     pub leader: Option<RemoteLeader>,
     /// Time at which a follower last read a record.
     pub last_record_at: Option<Instant>,
+    /// Number of records with transactions that a follower has read.
+    pub transaction_records: u64,
     /// Latest time for which a follower has read all of the log.
     pub current_at: Option<Instant>,
     /// Whether applied records may call for other replicas.
@@ -118,6 +120,8 @@ pub(super) struct Progress {
 pub(super) struct RemoteLeader {
     /// Number of probes that have failed since the last successful one.
     pub failed_probes: u32,
+    /// Whether the probes have found that this node should take the place of the leader, despite its heartbeats.
+    pub is_replaceable: bool,
     node: NodeIdentity,
     /// Dropped to close the connections that are forwarded to this leader.
     term: watch::Sender<()>,
@@ -276,7 +280,7 @@ impl ReplicationState {
     /// Records the node that leads, and closes the connections that were forwarded before.
     pub(super) fn set_leader(&self, node: Option<&NodeIdentity>) {
         self.lock().leader =
-            node.map(|node| RemoteLeader { failed_probes: 0, node: node.clone(), term: watch::Sender::new(()) });
+            node.map(|node| RemoteLeader { failed_probes: 0, is_replaceable: false, node: node.clone(), term: watch::Sender::new(()) });
         self.news.notify();
     }
 

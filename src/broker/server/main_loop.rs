@@ -122,7 +122,8 @@ fn announce_ready(broker: &RunningBroker) {
     let scheme = if broker.certificates.is_some() { "https" } else { "http" };
     let lines = broker.addresses.iter().map(|address| format!("streamcast-uring listens on {scheme}://{address}\n"));
     let control = broker.control_address().map(|address| format!("control API on {scheme}://{address}\n"));
-    announce(&lines.chain(control).collect::<String>());
+    let postgres = broker.handle.postgres_address().map(|address| format!("PostgreSQL protocol on {address}\n"));
+    announce(&lines.chain(control).chain(postgres).collect::<String>());
     notify::notify(NotifyState::Ready);
 }
 

@@ -39,6 +39,7 @@ impl RunningBroker {
     pub(super) fn shut_down(mut self, is_restart: bool) -> Result<(), BrokerError> {
         self.retained_listeners = None;
         self.unix_socket = None;
+        self.postgres = None;
         let deadline = Instant::now() + self.stop_timeout;
         let panicked = self.process.panic_monitor.panicked_component();
         self.replication.iter().for_each(ReplicationNode::begin_shutdown);

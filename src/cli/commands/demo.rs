@@ -1,4 +1,4 @@
-//! The `demo` command: a broker with two streams of generated rows.
+//! The `demo` command: a broker with streams of generated rows.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -18,9 +18,12 @@ use crate::demo::{self, DEFAULT_RATE_ROWS_PER_S, DemoBrokerHandle, DemoDataRoot,
 /// Interval at which the demo checks for a shutdown signal or a failed broker thread.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The port for PostgreSQL clients. It leaves 5432 to a PostgreSQL server on the same machine.
+const POSTGRES_PORT: u16 = 8432;
+
 /// Run a broker with sample data
 ///
-/// Serves two streams: `trades`, a simulated market, and `host`, this machine's telemetry.
+/// Serves `trades` and `quotes`, a simulated market, and `host`, this machine's telemetry.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["demo", "demo --rate 5000 --root demo-data"]))]
 pub(crate) struct DemoCommandArgs {
@@ -30,6 +33,9 @@ pub(crate) struct DemoCommandArgs {
     /// Listen address; port 0 picks a free port
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8765", value_parser = streamcast_config::parse_listen)]
     listen: SocketAddr,
+    /// Listen address for PostgreSQL clients [default: 127.0.0.1:8432, or a free port if --listen has another port]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = streamcast_config::parse_listen)]
+    postgres_listen: Option<SocketAddr>,
     /// Average trades per second, 1 to 100000
     #[arg(long, value_name = "ROWS/S", default_value_t = DEFAULT_RATE_ROWS_PER_S)]
     rate: f64,
@@ -55,9 +61,12 @@ pub(crate) struct DemoCommandArgs {
 /// Runs `demo` until a shutdown signal arrives.
 pub(crate) fn run(args: DemoCommandArgs) -> CliResult {
     let log = LoggingConfig { level: args.log, json: args.log_format.map(|format| format == LogFormatArg::Json) };
+    let postgres_port = if args.listen.port() == DemoOptions::default().listen.port() { POSTGRES_PORT } else { 0 };
+    let default_postgres = cfg!(feature = "sql").then(|| SocketAddr::from(([127, 0, 0, 1], postgres_port)));
     let mut options = DemoOptions {
         root: args.root,
         listen: args.listen,
+        postgres_listen: args.postgres_listen.or(default_postgres),
         rate_rows_per_s: args.rate,
         seed: args.seed,
         insecure: args.insecure,
@@ -66,8 +75,9 @@ pub(crate) fn run(args: DemoCommandArgs) -> CliResult {
         ..DemoOptions::default()
     };
     args.cores.apply(&mut options.cores);
-    if !options.listen.ip().to_canonical().is_loopback() && !options.insecure {
-        return Err(CliExitCode::Usage.report(&CliError::InsecureDemo(options.listen)));
+    let mut addresses = [options.listen].into_iter().chain(options.postgres_listen);
+    if !options.insecure && let Some(exposed) = addresses.find(|address| !address.ip().to_canonical().is_loopback()) {
+        return Err(CliExitCode::Usage.report(&CliError::InsecureDemo(exposed)));
     }
     start_logging(log)?;
     // Install the signal handlers before the temporary data root exists, so that a signal cannot leave it behind. The
@@ -76,7 +86,7 @@ pub(crate) fn run(args: DemoCommandArgs) -> CliResult {
     let serve = |config: BrokerConfig, root: Arc<DemoDataRoot>, ready: Box<dyn FnOnce(DemoBrokerHandle) + Send>| {
         let broker = BrokerBuilder::from_config(config).dedicated_process(true).start_blocking()?;
         let runtime = broker.runtime().clone();
-        ready(DemoBrokerHandle { address: broker.address(), runtime: runtime.clone() });
+        ready(DemoBrokerHandle { address: broker.address(), postgres_address: broker.postgres_address(), runtime: runtime.clone() });
         let shutdown = runtime.spawn(wait_for_shutdown(signals, root));
         while !shutdown.is_finished() && !broker.has_stopped() {
             std::thread::sleep(SHUTDOWN_POLL_INTERVAL);

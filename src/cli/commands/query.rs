@@ -4,10 +4,9 @@ use std::fs::{File, Permissions};
 use std::io::{self, IsTerminal as _, Read as _, Write};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use futures_util::TryStreamExt as _;
-use streamcast_api::{SqlError, SqlErrorKind, SqlRequest, SqlService};
+use streamcast_api::{SqlCaller, SqlError, SqlErrorKind, SqlRequest, SqlService};
 use streamcast_client::{ClientError, ControlApiClient, QueryEvent};
 use streamcast_proto::{MAX_SQL_BYTES, TypeErasedDiagnostic};
 use tempfile::NamedTempFile;
@@ -36,6 +35,9 @@ const COMPRESSED_EXTENSIONS: [&str; 10] = ["gz", "gzip", "tgz", "zst", "zstd", "
 pub(crate) struct QueryCommandArgs {
     /// One SQL statement [default: read from stdin]
     sql: Option<String>,
+    /// The value of $1; repeat it for $2 and so on [default: none]
+    #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
+    param: Vec<String>,
     /// Output format. `csv` puts an apostrophe before text that a spreadsheet would run as a formula, and `csv-raw`
     /// does not. `arrow` is an IPC stream [default: the extension of --output, else table]
     #[arg(long, value_parser = FORMATS)]
@@ -70,14 +72,15 @@ fn read_statement() -> io::Result<String> {
 
 /// Runs `query` and writes the result.
 pub(crate) fn run(args: QueryCommandArgs) -> CliResult {
-    let QueryCommandArgs { sql, format, output, as_of_offset, as_of, published, location, log } = args;
+    let QueryCommandArgs { sql, param, format, output, as_of_offset, as_of, published, location, log } = args;
     let format = choose_format(format, output.as_deref()).or_exit(CliExitCode::Usage)?;
     if output.is_none() && matches!(format.as_str(), "arrow" | "parquet") && io::stdout().is_terminal() {
         return Err(CliExitCode::Usage.report(&CliError::BinaryToTerminal));
     }
     let unreadable = |source| CliExitCode::File.report(&CliError::Input { path: "stdin".into(), source });
     let sql = sql.filter(|sql| sql != "-").map_or_else(|| read_statement().map_err(unreadable), Ok)?;
-    let request = SqlRequest { sql, format: Some(format), as_of_offset, as_of_time: as_of };
+    let parameters = param.into_iter().map(serde_json::Value::String).collect();
+    let request = SqlRequest { sql, parameters, describe: false, format: Some(format), as_of_offset, as_of_time: as_of };
     let target = match published {
         Some(_) => {
             log.start_for_command()?;
@@ -142,7 +145,7 @@ async fn query_broker(client: &ControlApiClient, request: SqlRequest, out: &mut 
 }
 
 async fn query_locally(service: &dyn SqlService, request: SqlRequest, out: &mut dyn Write) -> Result<(), QueryFailure> {
-    let mut output = service.execute(request, "", Arc::new(|_| true)).await.map_err(QueryFailure::Query)?;
+    let mut output = service.execute(request, "", SqlCaller::unrestricted()).await.map_err(QueryFailure::Query)?;
     while let Some(bytes) = output.chunks.try_next().await.map_err(QueryFailure::Query)? {
         out.write_all(&bytes).map_err(QueryFailure::Output)?;
     }

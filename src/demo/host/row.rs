@@ -21,7 +21,7 @@ pub(super) fn row(event_us: i64, elapsed_s: f64, before: &KernelCountersSample, 
     };
     let loopback = per_s(before.loopback.tx_bytes, after.loopback.tx_bytes);
     json!({
-        "event_ts": event_us,
+        "time": event_us,
         "busy": rounded(per_core.iter().sum::<f64>() / per_core.len().max(1) as f64, 4),
         "busy_per_core": per_core,
         "run_queue_us": run_queue_us,
@@ -86,7 +86,7 @@ mod tests {
         assert_eq!(
             row(9, 0.5, &before, &after),
             json!({
-                "event_ts": 9,
+                "time": 9,
                 "busy": 0.875,
                 "busy_per_core": [0.75, 1.0],
                 "run_queue_us": 250.0,

@@ -122,9 +122,10 @@ fn a_row_is_json_in_the_order_of_the_columns() {
     market.write_row(&mut row);
     let value: serde_json::Value = serde_json::from_str(&row).expect("json");
     let keys: Vec<&String> = value.as_object().expect("an object").keys().collect();
-    assert_eq!(keys, ["event_ts", "symbol", "venue", "price", "amount", "side"]);
-    assert_eq!(value["price"], expected.price);
-    assert_eq!(value["event_ts"], expected.event_us);
+    assert_eq!(keys, ["time", "symbol", "venue", "price", "amount", "side"]);
+    let text = |name: &str| value[name].as_str().expect("a string");
+    assert_eq!(text("price").parse(), Ok(expected.price));
+    assert_eq!(chrono::DateTime::parse_from_rfc3339(text("time")).expect("a time").timestamp_micros(), expected.event_us);
 }
 
 #[test]

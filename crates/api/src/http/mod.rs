@@ -32,6 +32,6 @@ mod tests;
 pub use host::{Authorization, HostAuthorization, HostHttpSettings};
 pub use response::HttpServerError;
 pub use routes::is_reserved_path;
-pub use routing::{RequestRouter, Route, RoutedRequest, Upstream, UpstreamTrust};
-pub use server::{HttpConnectionRejectedError, HttpServerHandle, start_http_server};
+pub use routing::{ProbeFailure, RequestRouter, Route, RoutedRequest, Upstream, UpstreamTrust};
+pub use server::{HttpConnectionRejectedError, HttpServerHandle, RequestDemand, start_http_server};
 pub use settings::{HttpLimits, HttpSettings, HttpUpgradeRequest, UpgradeCallback};

@@ -1,5 +1,7 @@
 //! Request pipeline of the HTTP server: normalization, CORS, authentication, auditing and routing.
 
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -60,6 +62,9 @@ pub(crate) struct HttpRequestDispatcher {
     pub forwarder: Arc<Forwarder>,
     /// The admin API for callers on an admin socket.
     pub socket_admin: Option<AdminEndpoint>,
+    /// See [`RequestDemand`](super::server::RequestDemand).
+    pub answered_total: AtomicU64,
+    pub forwarded_total: AtomicU64,
     admin: Option<AdminEndpoint>,
     responses_total: IntCounterVec,
     router: Router,
@@ -100,6 +105,8 @@ impl HttpRequestDispatcher {
                 health,
                 admission,
                 history,
+                answered_total: AtomicU64::new(0),
+                forwarded_total: AtomicU64::new(0),
                 responses_total,
                 router,
             }
@@ -109,6 +116,7 @@ impl HttpRequestDispatcher {
     /// Counts a response in the metrics.
     pub(crate) fn count_response(&self, route: &str, status: StatusCode) {
         self.responses_total.with_label_values(&[route, status.as_str()]).inc();
+        self.answered_total.fetch_add(1, Relaxed);
     }
 
     /// Produces the response to one request.

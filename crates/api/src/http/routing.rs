@@ -75,3 +75,12 @@ impl UpstreamTrust {
         Ok(Self(tls_client(tls_client_config(ca)?)))
     }
 }
+
+/// The reason why another node would not serve a forwarded request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ProbeFailure {
+    /// No HTTP response arrived, for this reason.
+    NoAnswer(String),
+    /// `/readyz` answered with this status.
+    NotReady(u16),
+}

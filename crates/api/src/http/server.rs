@@ -1,6 +1,6 @@
 //! The HTTP thread, and the handle through which shards and the broker control it.
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::UnixListener;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_session::ReloadableTlsConfig;
 use streamcast_shards::{ConnectionLimit, ParsedRequestHead, is_unix_socket, parse_request_head, peer_address};
 use streamcast_streams::VALIDATOR_STACK_BYTES;
 use streamcast_sys::{LogRateLimiter, ProcessState};
@@ -19,8 +20,10 @@ use super::console;
 use super::monitoring::health::BrokerReadiness;
 use super::response::HttpServerError;
 use super::routes::HttpRequestDispatcher;
+use super::routing::ProbeFailure;
 use super::settings::HttpSettings;
 use crate::admin::serve_socket;
+use crate::query::{SqlError, SqlSession};
 
 /// Number of connections that are started before other tasks run. A burst thus waits in the queue, where it needs no
 /// buffers, and eviction keeps up with it.
@@ -48,6 +51,15 @@ pub enum HttpConnectionRejectedError {
     #[error("the HTTP server has stopped")]
     #[diagnostic(code(http_server_stopped))]
     Stopped,
+}
+
+/// The numbers of requests since the start of the server.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RequestDemand {
+    /// All responses, including those to health checks.
+    pub answered: u64,
+    /// The requests that needed another node, whether or not it answered.
+    pub forwarded: u64,
 }
 
 /// Starts the HTTP server on its own thread, which first calls `init_thread` (for example to set its CPU affinity).
@@ -199,8 +211,36 @@ impl HttpServerHandle {
     ///
     /// # Errors
     /// The reason why that node would not serve a forwarded request.
-    pub async fn probe_node(&self, url: &str) -> Result<(), String> {
+    pub async fn probe_node(&self, url: &str) -> Result<(), ProbeFailure> {
         self.0.app.forwarder.probe(&self.0.app.settings, url).await
+    }
+
+    /// Counts of the requests that have reached this node.
+    #[must_use]
+    pub fn demand(&self) -> RequestDemand {
+        let app = &self.0.app;
+        RequestDemand { answered: app.answered_total.load(Relaxed), forwarded: app.forwarded_total.load(Relaxed) }
+    }
+
+    /// Authenticates a client of another protocol at `peer`. `authorization` is as in the HTTP header.
+    ///
+    /// # Errors
+    /// Fails if the credentials are refused, or if the broker or the client has too many connections.
+    pub async fn open_sql_session(&self, authorization: Option<String>, peer: IpAddr) -> Result<SqlSession, SqlError> {
+        SqlSession::open(self.0.app.clone(), self.0.runtime.clone(), authorization, peer).await
+    }
+
+    /// Whether clients have credentials, under a policy or in a program that embeds the broker.
+    #[must_use]
+    pub fn checks_credentials(&self) -> bool {
+        let settings = &self.0.app.settings;
+        settings.authenticator.has_policy() || settings.host.authorization.is_some()
+    }
+
+    /// The server's TLS certificates, if it has any.
+    #[must_use]
+    pub fn certificates(&self) -> Option<&ReloadableTlsConfig> {
+        self.0.app.settings.certificates.as_ref()
     }
 
     /// Makes `/readyz` report `ready`.

@@ -1,4 +1,4 @@
-//! Serves `POST /v1/query`: authorizes the request, supervises the query and streams its result.
+//! Serves `/v1/query`: authorizes the request, supervises the query and streams its result.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
@@ -18,9 +18,9 @@ use streamcast_auth::{AuthAction, AuthResource, PoolShare, SharedPool};
 use streamcast_streams::wait_for_share;
 use tokio::time::{Interval, MissedTickBehavior};
 
-use super::service::{QueryTransportError, SqlError, SqlErrorKind, SqlOutput, SqlRequest, SqlService, StreamReadCheck};
+use super::request::read_request;
+use super::service::{QueryTransportError, SqlCaller, SqlError, SqlErrorKind, SqlOutput, SqlService, StreamReadCheck};
 use crate::http::auth::caller::AuthenticatedHttpCaller;
-use crate::http::body::read_body;
 use crate::http::connection::activity::ConnectionTimeoutTracker;
 use crate::http::response::{
     authentication_required, json, method_not_allowed, with_challenge, with_content_type, with_header,
@@ -29,9 +29,6 @@ use crate::http::routes::no_store;
 
 /// Path of the SQL endpoint.
 pub(crate) const QUERY_PATH: &str = "/v1/query";
-
-/// Maximum size of a request body, in bytes.
-const MAX_BODY_BYTES: usize = 256 << 10;
 
 /// Time for which a query waits for another one of the same client to end.
 const MAX_SHARE_WAIT: Duration = Duration::from_secs(1);
@@ -90,8 +87,8 @@ impl QueryEndpoint {
         request: Request<Body>,
         caller: Option<AuthenticatedHttpCaller>,
     ) -> Response<Body> {
-        if request.method() != Method::POST {
-            return method_not_allowed("POST");
+        if !matches!(*request.method(), Method::GET | Method::POST) {
+            return method_not_allowed("GET, POST");
         }
         if let Some(Err(denied)) = caller.as_ref().map(|caller| caller.require_any(AuthAction::DataRead)) {
             return denied;
@@ -176,10 +173,10 @@ enum ResponseState {
 impl SupervisedQuery {
     async fn start(&mut self, request: Request<Body>) -> Result<SqlOutput, SqlError> {
         let service = self.endpoint.service.clone().ok_or_else(SqlError::not_built)?;
-        let (head, body) = request.into_parts();
-        let body = read_body(body, MAX_BODY_BYTES).await.map_err(SqlError::invalid_request)?;
-        let request: SqlRequest = streamcast_proto::json::deserialize(&body).map_err(SqlError::invalid_request)?;
-        let accept = head.headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
+        let accept = request.headers().get(ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
+        // A program that is given only a URL, such as `pandas.read_csv`, asks for no format.
+        let accept = if request.method() == Method::GET { format!("{accept}, text/csv") } else { accept.to_owned() };
+        let request = read_request(request).await?;
         let access = self.access.clone();
         let may_read: StreamReadCheck = Arc::new(move |stream| access.as_ref().is_none_or(|it| it.grant(stream)));
         let account = self.access.as_ref().and_then(|access| access.caller.quota_account());
@@ -189,7 +186,8 @@ impl SupervisedQuery {
             .ok_or_else(|| SqlError::new(SqlErrorKind::Busy, &QueryTransportError::ShareExhausted))?;
         self.share = Some(share);
         self.check()?;
-        self.supervise(service.execute(request, accept, may_read)).await?
+        let name = self.access.as_ref().and_then(|access| access.caller.policy_principal()).map(str::to_owned);
+        self.supervise(service.execute(request, &accept, SqlCaller { name, may_read })).await?
     }
 
     /// Waits for `work`, unless the caller loses access or the broker shuts down.

@@ -18,6 +18,13 @@ use utoipa::ToSchema;
 pub struct SqlRequest {
     /// One SQL statement. Each durable stream is a table.
     pub sql: String,
+    /// The values of `$1`, `$2` and so on. A string takes the type that its place suggests, and
+    /// `{"type": "numeric", "value": "1.5"}` names one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub parameters: Vec<serde_json::Value>,
+    /// Only plan the statement. The result has no rows, and begins with a column for each parameter.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub describe: bool,
     /// `json`, `ndjson`, `csv`, `csv-raw`, `arrow`, `parquet` or `table`. The default is chosen by `Accept`, and
     /// otherwise `json`. `csv` puts an apostrophe before text that a spreadsheet would run as a formula.
     pub format: Option<String>,
@@ -29,6 +36,22 @@ pub struct SqlRequest {
 
 /// Decides whether the caller of a query may read the stream with the given name.
 pub type StreamReadCheck = Arc<dyn Fn(&str) -> bool + Send + Sync>;
+
+/// The sender of a query.
+pub struct SqlCaller {
+    /// The name of its principal, if the broker has a policy.
+    pub name: Option<String>,
+    /// Its grants.
+    pub may_read: StreamReadCheck,
+}
+
+impl SqlCaller {
+    /// Returns a caller that may read every stream.
+    #[must_use]
+    pub fn unrestricted() -> Self {
+        Self { name: None, may_read: Arc::new(|_| true) }
+    }
+}
 
 /// The result of a running query. Dropping it cancels the query.
 pub struct SqlOutput {
@@ -61,7 +84,7 @@ pub trait SqlService: Send + Sync {
         &self,
         request: SqlRequest,
         accept: &str,
-        may_read: StreamReadCheck,
+        caller: SqlCaller,
     ) -> BoxFuture<'_, Result<SqlOutput, SqlError>>;
 
     /// Returns the current resource use.
@@ -164,6 +187,21 @@ pub(super) enum QueryTransportError {
     #[error("the request's credentials have expired or no longer grant access")]
     #[diagnostic(code(authentication_required))]
     AccessLost,
+    #[error("authentication failed")]
+    #[diagnostic(code(authentication_required))]
+    InvalidCredentials,
+    #[error("too many failed logins")]
+    #[diagnostic(code(too_many_failures), help("Check the password, and retry in a minute."))]
+    TooManyFailures,
+    #[error("not allowed to read any table")]
+    #[diagnostic(code(query_forbidden), help("use credentials with data.read on this stream"))]
+    NoGrant,
+    #[error("the broker or this client has too many connections")]
+    #[diagnostic(code(too_many_connections), help("Close a connection, or raise `max_connections` or the client's quota."))]
+    TooManyConnections,
+    #[error("the broker, or the leader of its group, is unavailable")]
+    #[diagnostic(code(broker_unavailable), help("Retry the command."))]
+    NotServed,
     #[error("this client already runs its share of the queries")]
     #[diagnostic(code(query_busy), help("retry later, or raise the limit on concurrent queries or memory"))]
     ShareExhausted,

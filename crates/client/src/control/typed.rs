@@ -319,7 +319,15 @@ impl Client {
     /// # }
     /// ```
     pub async fn query<T: DeserializeOwned>(&self, sql: &str) -> Result<Vec<T>, ApiError> {
-        let mut response = self.http().query(&json!({"sql": sql, "format": "ndjson"})).await?;
+        self.query_with(sql, &[]).await
+    }
+
+    /// Like [`Self::query`], with the values of `$1`, `$2` and so on (docs/reference/sql.md#parameters).
+    ///
+    /// # Errors
+    /// As for [`Self::query`].
+    pub async fn query_with<T: DeserializeOwned>(&self, sql: &str, parameters: &[serde_json::Value]) -> Result<Vec<T>, ApiError> {
+        let mut response = self.http().query(&json!({"sql": sql, "parameters": parameters, "format": "ndjson"})).await?;
         let mut output = Vec::new();
         loop {
             match response.next_event().await? {

@@ -142,7 +142,15 @@ impl LiveView {
     /// # Errors
     /// The error that ended the view, or as [`Snapshot::sql`].
     pub async fn sql(&self, query: &str) -> Result<RecordBatches, HistoryError> {
-        self.snapshot()?.sql(query).await
+        self.sql_with(query, &[]).await
+    }
+
+    /// Like [`Self::sql`], with the values of `$1`, `$2` and so on (docs/reference/sql.md#parameters).
+    ///
+    /// # Errors
+    /// As for [`Self::sql`].
+    pub async fn sql_with(&self, query: &str, parameters: &[serde_json::Value]) -> Result<RecordBatches, HistoryError> {
+        self.snapshot()?.sql_with(query, parameters).await
     }
 
     /// Returns the offset above all rows that a query sees now.

@@ -107,7 +107,16 @@ impl Snapshot {
     /// [`HistoryError::Query`], here or from the result, if the SQL is invalid, a limit is exceeded or a file is
     /// unreadable.
     pub async fn sql(&self, query: &str) -> Result<RecordBatches, HistoryError> {
+        self.sql_with(query, &[]).await
+    }
+
+    /// Like [`Self::sql`], with the values of `$1`, `$2` and so on (docs/reference/sql.md#parameters).
+    ///
+    /// # Errors
+    /// As for [`Self::sql`].
+    pub async fn sql_with(&self, query: &str, parameters: &[serde_json::Value]) -> Result<RecordBatches, HistoryError> {
         let mut request = QueryRequest::new(query, OutputFormat::Arrow);
+        request.parameters = parameters.to_vec();
         request.as_of_ts_us = self.max_ts_us;
         request.row_condition = self.filter.as_ref().map(|filter| filter.condition.clone());
         RecordBatches::new(self.engine.execute(Arc::new(SnapshotSource(self.clone())), request).await?).await

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arrow::array::{ArrayRef, AsArray as _, RecordBatch, RecordBatchOptions, new_null_array};
-use arrow::compute::{CastOptions, cast_with_options};
+use arrow::compute::{CastOptions, SortOptions, cast_with_options};
 use arrow::datatypes::DataType;
 use arrow::error::ArrowError;
 use datafusion::common::Statistics;
@@ -26,6 +26,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _, future};
 
 use super::columns::OFFSET_INDEX;
 use super::file_scan::scan_file;
+use super::order::ScanOrder;
+use super::ordered_scan::scan_in_order;
 use super::pruning::ScanPruner;
 use super::schemaless::read_column;
 use super::table::{Projection, ScanUnit, TableState};
@@ -33,7 +35,7 @@ use super::unsealed_scan::scan_unsealed;
 use crate::error::QueryError;
 
 /// Number of files whose footers a partition loads ahead, which hides the latency of a bucket.
-const OPEN_AHEAD_FILES: usize = 4;
+pub(super) const OPEN_AHEAD_FILES: usize = 4;
 
 pub(super) type BatchStream = BoxStream<'static, Result<RecordBatch, QueryError>>;
 
@@ -46,6 +48,16 @@ pub(super) struct PartitionScan {
 }
 
 impl PartitionScan {
+    /// Returns the same scan of other columns of the table.
+    pub(super) fn with_columns(&self, columns: Vec<usize>) -> Result<Self, ArrowError> {
+        Ok(Self {
+            table: self.table.clone(),
+            projection: Arc::new(Projection { schema: Arc::new(self.table.schema.project(&columns)?), columns }),
+            is_newest_first: self.is_newest_first,
+            pruner: Mutex::new(self.pruner()),
+        })
+    }
+
     /// Returns the pruner with the current values of its dynamic filters.
     pub(super) fn pruner(&self) -> ScanPruner {
         let mut pruner = self.pruner.lock().unwrap_or_else(PoisonError::into_inner);
@@ -98,6 +110,7 @@ pub(super) struct StreamScanExec {
     pruner: ScanPruner,
     units: Arc<[ScanUnit]>,
     is_newest_first: bool,
+    order: Option<ScanOrder>,
     properties: Arc<PlanProperties>,
 }
 
@@ -108,9 +121,15 @@ impl StreamScanExec {
         pruner: ScanPruner,
         units: Vec<ScanUnit>,
         max_partitions: usize,
+        order: Option<ScanOrder>,
     ) -> Self {
+        let sort_key = order.and_then(|order| {
+            let index = projection.columns.iter().position(|column| *column == order.column)?;
+            let column = Arc::new(Column::new(projection.schema.field(index).name(), index));
+            Some([PhysicalSortExpr::new(column, SortOptions::new(order.is_descending, false))])
+        });
         let properties = PlanProperties::new(
-            EquivalenceProperties::new(projection.schema.clone()),
+            EquivalenceProperties::new_with_orderings(projection.schema.clone(), sort_key),
             Partitioning::UnknownPartitioning(units.len().clamp(1, max_partitions)),
             EmissionType::Incremental,
             Boundedness::Bounded,
@@ -123,6 +142,7 @@ impl StreamScanExec {
             pruner,
             units: units.into(),
             is_newest_first: false,
+            order,
             properties,
         }
     }
@@ -145,7 +165,10 @@ impl DisplayAs for StreamScanExec {
         let unsealed = self.units.iter().filter(|unit| unit.file.is_none());
         let unsealed: u64 = unsealed.map(|unit| unit.offsets.end.abs_diff(unit.offsets.start)).sum();
         let stream = &self.table.name;
-        write!(formatter, "StreamScanExec: stream={stream}, files={files}/{all_files}, unsealed_offsets={unsealed}")
+        write!(formatter, "StreamScanExec: stream={stream}, files={files}/{all_files}, unsealed_offsets={unsealed}")?;
+        let Some(ScanOrder { column, is_descending }) = self.order else { return Ok(()) };
+        let direction = if is_descending { " DESC" } else { "" };
+        write!(formatter, ", order={}{direction}", self.table.schema.field(column).name())
     }
 }
 
@@ -209,13 +232,13 @@ impl ExecutionPlan for StreamScanExec {
             key.and_then(|key| self.table.schema.column_with_name(key.name())).is_some_and(|(index, field)| {
                 index == OFFSET_INDEX || matches!(field.data_type(), DataType::Timestamp(..))
             });
-        if !rises_with_offset {
+        if !rises_with_offset || self.order.is_some() {
             return Ok(SortOrderPushdownResult::Unsupported);
         }
         Ok(SortOrderPushdownResult::Inexact { inner: Arc::new(Self { is_newest_first: true, ..self.clone() }) })
     }
 
-    fn execute(&self, partition: usize, _: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
+    fn execute(&self, partition: usize, context: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
         let mut units: Vec<ScanUnit> = self.units.iter().skip(partition).step_by(self.partitions()).cloned().collect();
         if self.is_newest_first {
             units.reverse();
@@ -226,18 +249,22 @@ impl ExecutionPlan for StreamScanExec {
             is_newest_first: self.is_newest_first,
             pruner: Mutex::new(self.pruner.clone()),
         });
+        if let Some(order) = self.order {
+            let batches = scan_in_order(&scan, &units, order, context)?;
+            return Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), batches)));
+        }
         let opened = stream::iter(units).map(move |unit| open_unit(scan.clone(), unit)).buffered(OPEN_AHEAD_FILES);
         let batches = opened.try_flatten().map_err(QueryError::into_datafusion);
         Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), batches)))
     }
 }
 
-async fn open_unit(scan: Arc<PartitionScan>, unit: ScanUnit) -> Result<BatchStream, QueryError> {
+pub(super) async fn open_unit(scan: Arc<PartitionScan>, unit: ScanUnit) -> Result<BatchStream, QueryError> {
     if !scan.may_match(&unit) {
         return Ok(stream::empty().boxed());
     }
     if let Some(file) = scan.table.data_file(&unit) {
-        return scan_file(scan.clone(), unit.log, file, unit.part).await;
+        return scan_file(scan.clone(), file, &unit).await;
     }
     // Test the unit again when its turn comes, since the filters may have tightened.
     let batches = stream::once(future::lazy(move |_| match scan.may_match(&unit) {

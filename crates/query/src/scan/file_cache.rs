@@ -119,10 +119,6 @@ impl FileReader {
         Self { store: store.clone(), cache: cache.clone(), uri: uri.into(), buffer: None }
     }
 
-    pub(super) fn uri(&self) -> &str {
-        &self.uri
-    }
-
     /// Returns a reader that serves the parts of `range` from memory, and the bytes of that range.
     pub(super) async fn with_buffer(&self, range: Range<u64>) -> Result<(Self, Bytes)> {
         let bytes = self.read(range.clone()).await?;

@@ -10,6 +10,7 @@ use arrow::compute::{and, cast, filter_record_batch};
 use arrow::datatypes::{DataType, Field, Fields, Int64Type, Schema};
 use datafusion::datasource::physical_plan::parquet::RowGroupAccess;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
+use parquet::arrow::arrow_reader::RowSelection;
 use parquet::arrow::async_reader::ParquetRecordBatchStream;
 use parquet::arrow::{ParquetRecordBatchStreamBuilder, ProjectionMask};
 use parquet::errors::{ParquetError, Result};
@@ -19,31 +20,52 @@ use super::columns::{ENTRY_INDEX, OFFSET_INDEX};
 use super::exec::{BatchStream, PartitionScan};
 use super::file_cache::{FileFooter, FileReader};
 use super::pruning::ScanPruner;
+use super::table::{ScanUnit, TableState};
 use crate::error::QueryError;
 
 /// Limits of one decoded batch.
 pub(super) const MAX_BATCH_ROWS: u64 = 8192;
 pub(super) const MAX_BATCH_BYTES: u64 = 8 << 20;
 
-/// Opens `file` and returns the rows of part `part.0` of `part.1`.
-pub(super) async fn scan_file(
-    scan: Arc<PartitionScan>,
-    log: usize,
-    file: &DataFile,
-    part: (usize, usize),
-) -> Result<BatchStream, QueryError> {
-    let reader = FileReader::new(&scan.table.snapshot.store, &scan.table.files, &file.uri);
-    let (stream, offsets, uri) = (scan.table.name.clone(), file.start..file.end, reader.uri().to_owned());
-    let read_error = move |error: ParquetError| {
+/// Returns a function that logs an error of `file`, and converts it.
+fn read_error(table: &TableState, file: &DataFile) -> impl Fn(ParquetError) -> QueryError + use<> {
+    let (stream, offsets, uri) = (table.name.clone(), file.start..file.end, file.uri.clone());
+    move |error| {
         let reason = match error {
             ParquetError::General(reason) => reason,
             other => other.to_string(),
         };
         tracing::warn!(stream, file = uri, reason, "a query failed on a file");
         QueryError::read(&stream, format!("offsets {} to {}: {reason}", offsets.start, offsets.end - 1))
-    };
-    let footer = reader.footer(file, &scan.table.logs[log].layout).await.map_err(&read_error)?;
-    let file_scan = FileScan::new(scan, log, file, part, reader, footer).map_err(&read_error)?;
+    }
+}
+
+/// Opens a file of the log with the index `log`.
+pub(super) async fn read_footer(
+    table: &TableState,
+    log: usize,
+    file: &DataFile,
+) -> Result<(FileReader, Arc<FileFooter>), QueryError> {
+    let reader = FileReader::new(&table.snapshot.store, &table.files, &file.uri);
+    let footer = reader.footer(file, &table.logs[log].layout).await.map_err(read_error(table, file))?;
+    let groups = footer.metadata.metadata().row_groups().iter();
+    let rows = groups.map(|group| group.num_rows()).fold(0, i64::saturating_add);
+    if u64::try_from(rows) != Ok(file.rows) {
+        let reason = format!("the file has {rows} rows, expected {}", file.rows);
+        return Err(read_error(table, file)(ParquetError::General(reason)));
+    }
+    Ok((reader, footer))
+}
+
+/// Returns the rows of `unit`, which is a part of `file`.
+pub(super) async fn scan_file(
+    scan: Arc<PartitionScan>,
+    file: &DataFile,
+    unit: &ScanUnit,
+) -> Result<BatchStream, QueryError> {
+    let read_error = read_error(&scan.table, file);
+    let (reader, footer) = read_footer(&scan.table, unit.log, file).await?;
+    let file_scan = FileScan::new(scan, file, unit, reader, footer).map_err(&read_error)?;
     let batches = stream::try_unfold(file_scan, |mut file_scan| async move {
         let next = AssertUnwindSafe(file_scan.next_batch()).catch_unwind().await;
         let batch = next.unwrap_or_else(|_| Err(ParquetError::General("the file is corrupt".to_owned())))?;
@@ -69,6 +91,8 @@ struct FileScan {
     filters_stamps: bool,
     /// Row groups that have not been started.
     groups: Range<usize>,
+    /// See [`ScanUnit::rows`].
+    rows: Option<Range<usize>>,
     pruner: ScanPruner,
     /// The rows to read of each row group. Empty until the first group is read.
     access: Vec<RowGroupAccess>,
@@ -78,17 +102,13 @@ struct FileScan {
 impl FileScan {
     fn new(
         scan: Arc<PartitionScan>,
-        log: usize,
         file: &DataFile,
-        (part, parts): (usize, usize),
+        unit: &ScanUnit,
         reader: FileReader,
         footer: Arc<FileFooter>,
     ) -> Result<Self> {
         let (table, metadata) = (&scan.table, footer.metadata.metadata());
-        let rows: i64 = metadata.row_groups().iter().map(|group| group.num_rows()).fold(0, i64::saturating_add);
-        if u64::try_from(rows) != Ok(file.rows) {
-            return Err(ParquetError::General(format!("the file has {rows} rows, expected {}", file.rows)));
-        }
+        let ScanUnit { log, part: (part, parts), .. } = *unit;
         let stored = footer.metadata.schema();
         let mut roots = Vec::new();
         // DataFusion also looks up a column by its index in the table.
@@ -128,6 +148,7 @@ impl FileScan {
             filters_offsets,
             filters_stamps,
             groups: group_count * part / parts..group_count * (part + 1) / parts,
+            rows: unit.rows.clone(),
             pruner: scan.pruner(),
             access: Vec::new(),
             current: None,
@@ -179,10 +200,15 @@ impl FileScan {
             .with_row_groups(vec![group])
             .with_projection(projection)
             .with_batch_size(batch_rows as usize);
-        if let RowGroupAccess::Selection(rows) = &self.access[group]
-            && layout.can_skip_rows()
-        {
-            builder = builder.with_row_selection(rows.clone());
+        let group_rows = metadata.metadata().row_group(group).num_rows() as usize;
+        let wanted = self.rows.clone().map(|rows| RowSelection::from_consecutive_ranges([rows].into_iter(), group_rows));
+        let selection = match (&self.access[group], wanted) {
+            (RowGroupAccess::Selection(matching), Some(wanted)) => Some(matching.intersection(&wanted)),
+            (RowGroupAccess::Selection(matching), None) if layout.can_skip_rows() => Some(matching.clone()),
+            (_, wanted) => wanted,
+        };
+        if let Some(selection) = selection {
+            builder = builder.with_row_selection(selection);
         }
         builder.build()
     }
@@ -213,7 +239,7 @@ fn test_integers(array: &ArrayRef, test: impl Fn(i64) -> bool) -> Result<Boolean
 }
 
 /// Whether the statistics of a column of type `stored` are valid for its values as type `sql`.
-fn has_same_values(stored: &DataType, sql: &DataType) -> bool {
+pub(super) fn has_same_values(stored: &DataType, sql: &DataType) -> bool {
     match (stored, sql) {
         (DataType::Int64, DataType::Timestamp(..)) => true,
         (DataType::Timestamp(stored, _), DataType::Timestamp(sql, _)) => stored == sql,

@@ -2,12 +2,16 @@
 //!
 //! The scan uses DataFusion's pruning but not its Parquet reader, which cannot verify the checksums of row groups.
 
+mod chunks;
 mod columns;
 mod exec;
 mod file_cache;
 mod file_scan;
+mod order;
+mod ordered_scan;
 mod prunable;
 mod pruning;
+mod reorder;
 mod row_pages;
 mod schemaless;
 mod table;
@@ -16,4 +20,5 @@ mod visibility;
 
 pub(crate) use columns::{OFFSET_INDEX, UTC};
 pub(crate) use file_cache::FileCache;
+pub(crate) use order::{ScanOrder, is_time, ranks};
 pub(crate) use table::StreamTable;

@@ -90,7 +90,7 @@ impl ScanPruner {
             step /= SEARCH_FANOUT;
             let candidates = (1..SEARCH_FANOUT).map(|index| {
                 let ts_us = (0, lowest + index * step - 1);
-                ScanUnit { log, file: None, part: (0, 1), offsets: offsets.clone(), ts_us }
+                ScanUnit { log, file: None, part: (0, 1), rows: None, offsets: offsets.clone(), ts_us }
             });
             let matches = self.match_units(table, &candidates.collect::<Vec<_>>());
             lowest += step * matches.iter().take_while(|is_match| !**is_match).count() as i64;
@@ -115,6 +115,11 @@ impl ScanPruner {
         filter.prune_by_statistics_with_metadata(schema, metadata, predicate, &metrics);
         pages.prune_plan_with_page_index(filter.build(), schema, leaves, metadata, &metrics).into_inner()
     }
+}
+
+/// Returns the least or the greatest value that the table's column `column` can have in each unit, or null if unknown.
+pub(super) fn unit_bounds(table: &TableState, units: &[ScanUnit], column: usize, is_upper: bool) -> Option<ArrayRef> {
+    UnitStatistics { table, units }.bounds(&Column::from_name(table.schema.field(column).name()), is_upper)
 }
 
 /// The statistics of scan units: offsets, stamps and the column bounds from the catalog or the Iceberg manifests.

@@ -18,6 +18,7 @@ use streamcast_table::{DataFile, UNKNOWN_TIMESTAMPS};
 use super::columns::{LogColumns, OFFSET_INDEX, UTC, table_schema};
 use super::exec::StreamScanExec;
 use super::file_cache::FileCache;
+use super::order::ScanOrder;
 use super::pruning::ScanPruner;
 use super::visibility::RowVisibility;
 use crate::engine::QueryRequest;
@@ -50,6 +51,8 @@ pub(super) struct ScanUnit {
     pub(super) file: Option<usize>,
     /// The unit has part `part.0` of the file's row groups, which are divided into `part.1` parts.
     pub(super) part: (usize, usize),
+    /// The rows to read, if the part is one row group. `None` stands for all.
+    pub(super) rows: Option<Range<usize>>,
     pub(super) offsets: Range<i64>,
     /// Inclusive bounds of the stamps.
     pub(super) ts_us: (i64, i64),
@@ -88,7 +91,7 @@ impl TableState {
             for (index, file) in rows.files.iter().enumerate() {
                 let offsets = self.visibility.clamp(&(file.start..file.end));
                 let parts = ((file.size_bytes / MIN_FILE_PART_BYTES) as usize).clamp(1, partitions);
-                let unit = ScanUnit { log, file: Some(index), part: (0, parts), offsets, ts_us: file.ts_us };
+                let unit = ScanUnit { log, file: Some(index), part: (0, parts), rows: None, offsets, ts_us: file.ts_us };
                 units.extend((0..parts).map(|part| ScanUnit { part: (part, parts), ..unit.clone() }));
             }
             let Some(unsealed) = &rows.unsealed else { continue };
@@ -102,7 +105,7 @@ impl TableState {
             let step = (offsets.end.abs_diff(offsets.start) / MAX_UNSEALED_UNITS).max(MIN_UNSEALED_UNIT_ROWS);
             units.extend(offsets.clone().step_by(step as usize).map(|start| {
                 let offsets = start..start.saturating_add_unsigned(step).min(offsets.end);
-                ScanUnit { log, file: None, part: (0, 1), offsets, ts_us: UNKNOWN_TIMESTAMPS }
+                ScanUnit { log, file: None, part: (0, 1), rows: None, offsets, ts_us: UNKNOWN_TIMESTAMPS }
             }));
         }
         units.retain(|unit| !unit.offsets.is_empty());
@@ -114,9 +117,11 @@ impl TableState {
 }
 
 /// The table of one stream within one query.
+#[derive(Clone)]
 pub(crate) struct StreamTable {
     state: Arc<TableState>,
     as_of_offset: Option<i64>,
+    order: Option<ScanOrder>,
 }
 
 impl StreamTable {
@@ -135,11 +140,20 @@ impl StreamTable {
         let erased = std::mem::take(&mut snapshot.erased);
         let visibility = RowVisibility::new(snapshot.offsets.start..end, erased, request.as_of_ts_us);
         let state = TableState { name: name.to_owned(), schema, snapshot, logs, visibility, files };
-        Ok(Self { state: Arc::new(state), as_of_offset: request.as_of_offset })
+        Ok(Self { state: Arc::new(state), as_of_offset: request.as_of_offset, order: None })
     }
 
     pub(crate) fn name(&self) -> &str {
         &self.state.name
+    }
+
+    /// The order of the table's scans, if it is not that of storage.
+    pub(crate) fn order(&self) -> Option<ScanOrder> {
+        self.order
+    }
+
+    pub(crate) fn with_order(self, order: ScanOrder) -> Self {
+        Self { order: Some(order), ..self }
     }
 }
 
@@ -179,8 +193,8 @@ impl TableProvider for StreamTable {
         let filter = conjunction(filters.cloned().chain(table.as_of_filters(self.as_of_offset)));
         let filter = filter.map(|filter| session.create_physical_expr(filter, &schema)).transpose()?;
         let pruner = ScanPruner::new(filter, &table.schema);
-        let partitions = session.config().target_partitions();
+        let partitions = if self.order.is_some() { 1 } else { session.config().target_partitions() };
         let units = table.plan_units(&pruner, partitions).await?;
-        Ok(Arc::new(StreamScanExec::new(table.clone(), projection, pruner, units, partitions)))
+        Ok(Arc::new(StreamScanExec::new(table.clone(), projection, pruner, units, partitions, self.order)))
     }
 }

@@ -82,6 +82,14 @@ fn analyze(plan: LogicalPlan, outer: &DFSchema) -> Result<LogicalPlan> {
             }
             LogicalPlan::Join(join).recompute_schema()
         }
+        LogicalPlan::AsOfJoin(mut join) => {
+            let times = (&mut join.match_condition.left, &mut join.match_condition.right);
+            for (left, right) in join.on.iter_mut().map(|(left, right)| (left, right)).chain([times]) {
+                let mut keys = [Operand::new(left, join.left.schema())?, Operand::new(right, join.right.schema())?];
+                unify(&mut keys, Purpose::Comparison)?;
+            }
+            LogicalPlan::AsOfJoin(join).recompute_schema()
+        }
         LogicalPlan::Sort(mut sort) => {
             sort_by_value(&mut sort.expr, &schema)?;
             Ok(LogicalPlan::Sort(sort))

@@ -16,7 +16,7 @@ use datafusion::logical_expr::{
 
 use super::coercion::{Operand, Purpose, any, contains, prefer_floats, unify, unify_exprs, widen_decimals};
 use super::functions::{
-    NAMED_CAST, arithmetic, at_time_zone, check_named_zone, exact_double, rolling_quantile, shorten_name, split_days,
+    NAMED_CAST, arithmetic, at_time_zone, check_named_zone, chrono_format, exact_double, rolling_quantile, shorten_name, split_days,
     unquote_json_operands, with_positive_nan,
 };
 use super::ordering::order_by_value;
@@ -64,7 +64,7 @@ pub(super) fn rewrite_expr(mut expr: Expr, schema: &DFSchema) -> Result<Expr> {
         Expr::ScalarFunction(call) if call.name() == NAMED_CAST => return Ok(call.args.swap_remove(0)),
         Expr::ScalarFunction(call) => {
             shorten_name(call)?;
-            check_time_format(call)?;
+            translate_time_patterns(call);
             convert_late_times(call, schema)?;
             widen_integer(call, schema)?;
             coerce_arguments(call, schema)?;
@@ -142,15 +142,12 @@ fn widen_integer(call: &mut ScalarFunction, schema: &DFSchema) -> Result<()> {
 }
 
 /// `to_char` would return a PostgreSQL pattern such as `YYYY-MM-DD` as it is.
-fn check_time_format(call: &ScalarFunction) -> Result<()> {
-    if let ("to_char", [_, format]) = (call.name(), &call.args[..])
-        && let Some(Some(format)) = format.as_literal().and_then(|it| it.try_as_str())
-        && format.contains(char::is_uppercase)
-        && !format.contains('%')
-    {
-        return plan_err!("to_char takes a format such as '%Y-%m-%d %H:%M:%S', not '{format}'");
+fn translate_time_patterns(call: &mut ScalarFunction) {
+    if matches!(call.name(), "to_char" | "to_date") || call.name().starts_with("to_timestamp") {
+        for pattern in call.args.iter_mut().skip(1) {
+            *pattern = chrono_format(std::mem::take(pattern));
+        }
     }
-    Ok(())
 }
 
 /// Makes a function that applies a zone right after the year 2099, or an error if it reads the zone from text.

@@ -61,7 +61,7 @@ impl ExprPlanner for InputColumnPlanner {
     }
 }
 
-pub(super) fn call(name: &str, arguments: impl IntoIterator<Item = Expr>) -> Expr {
+pub(crate) fn call(name: &str, arguments: impl IntoIterator<Item = Expr>) -> Expr {
     let args = arguments.into_iter().map(|argument| FunctionArg::Unnamed(argument.into())).collect();
     Expr::Function(Function {
         name: ObjectName::from(vec![Ident::with_quote('"', name)]),
@@ -190,7 +190,7 @@ pub(super) fn unsupported(what: &str) -> QueryError {
 fn constraint(operator: &mut JoinOperator) -> Option<(&mut JoinConstraint, bool, bool)> {
     match operator {
         JoinOperator::Join(on) | JoinOperator::Inner(on) => Some((on, false, false)),
-        JoinOperator::Left(on) | JoinOperator::LeftOuter(on) => Some((on, false, true)),
+        JoinOperator::Left(on) | JoinOperator::LeftOuter(on) | JoinOperator::AsOf { constraint: on, .. } => Some((on, false, true)),
         JoinOperator::Right(on) | JoinOperator::RightOuter(on) => Some((on, true, false)),
         JoinOperator::FullOuter(on) => Some((on, true, true)),
         _ => None,
@@ -219,7 +219,7 @@ fn is_named_using_join(table: &mut TableWithJoins) -> bool {
         && table.joins.iter().all(|join| table_name(&join.relation).is_ok())
 }
 
-fn table_name(table: &TableFactor) -> Result<Ident, QueryError> {
+pub(super) fn table_name(table: &TableFactor) -> Result<Ident, QueryError> {
     let name = match table {
         TableFactor::Table { alias: Some(alias), .. }
         | TableFactor::Derived { alias: Some(alias), .. }
@@ -326,7 +326,7 @@ impl MergedColumns {
     }
 }
 
-fn binary(left: Expr, op: BinaryOperator, right: Expr) -> Expr {
+pub(super) fn binary(left: Expr, op: BinaryOperator, right: Expr) -> Expr {
     Expr::BinaryOp { left: Box::new(left), op, right: Box::new(right) }
 }
 

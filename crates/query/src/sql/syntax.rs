@@ -6,13 +6,13 @@ use datafusion::execution::SessionState;
 use datafusion::sql::sqlparser::ast::{
     BinaryOperator, CastKind, DataType, ExactNumberInfo, Expr, Function, FunctionArguments, GroupByExpr, Ident,
     JoinOperator, OrderBy, OrderByExpr, OrderByKind, Query, Select, SelectItem, SetExpr, Statement, TableAlias,
-    TableFactor, Value, VisitMut as _, VisitorMut,
+    TableFactor, TableWithJoins, Value, VisitMut as _, VisitorMut,
 };
-use datafusion::sql::sqlparser::parser::Parser;
 
-use super::dialect::StreamDialect;
-use super::functions::NAMED_CAST;
-use super::names::{call, needs_merging, reads_hidden_column, resolve_names, unsupported};
+use super::as_of_syntax::normalize_match;
+use super::functions::{NAMED_CAST, TWAP};
+use super::statement::parse_query;
+use super::names::{call, needs_merging, reads_hidden_column, resolve_names, table_name, unsupported};
 use super::synonyms::replace_synonym;
 use crate::error::QueryError;
 
@@ -39,6 +39,8 @@ impl SyntaxRewriter<'_> {
             || matches!(&call.args, FunctionArguments::List(list) if list.duplicate_treatment.is_some());
         let problem = if is_window && call.over.is_some() && has_aggregate_clause {
             "takes neither FILTER nor DISTINCT as a window function"
+        } else if name == TWAP && call.over.is_some() {
+            "is not a window function; group by a time_bucket"
         } else if is_window && !is_aggregate && call.over.is_none() {
             "needs an OVER clause"
         } else if self.state.scalar_functions().contains_key(&name) && (has_aggregate_clause || call.over.is_some()) {
@@ -52,7 +54,8 @@ impl SyntaxRewriter<'_> {
     fn resolve_names(&self, body: &mut SetExpr, order_by: &mut [OrderByExpr]) -> Result<(), QueryError> {
         match body {
             SetExpr::Select(select) => {
-                resolve_names(select, order_by, &|name| self.state.aggregate_functions().contains_key(name))
+                resolve_names(select, order_by, &|name| self.state.aggregate_functions().contains_key(name))?;
+                select.from.iter_mut().try_for_each(normalize_as_of_joins)
             }
             SetExpr::SetOperation { left, right, .. } => {
                 self.resolve_names(left, &mut [])?;
@@ -82,16 +85,12 @@ impl VisitorMut for SyntaxRewriter<'_> {
     /// Refuses the clauses that the planner would ignore.
     fn pre_visit_select(&mut self, select: &mut Select) -> ControlFlow<QueryError> {
         let (GroupByExpr::All(modifiers) | GroupByExpr::Expressions(_, modifiers)) = &select.group_by;
-        let mut joins = select.from.iter().flat_map(|table| &table.joins);
         let refused = if let Some(modifier) = modifiers.first() {
             modifier.to_string()
         } else if select.prewhere.is_some() {
             "PREWHERE".to_owned()
         } else if !select.connect_by.is_empty() {
             "CONNECT BY".to_owned()
-        } else if joins.any(|join| matches!(join.join_operator, JoinOperator::AsOf { .. })) {
-            // DataFusion picks any one of the rows that share a time.
-            "ASOF JOIN".to_owned()
         } else {
             return ControlFlow::Continue(());
         };
@@ -105,7 +104,7 @@ impl VisitorMut for SyntaxRewriter<'_> {
             TableFactor::Table { partitions, .. } if !partitions.is_empty() => "PARTITION after a table",
             TableFactor::NestedJoin { table_with_joins, .. } => match needs_merging(table_with_joins) {
                 true => "this join with USING in parentheses; make it a subquery",
-                false => return ControlFlow::Continue(()),
+                false => return normalize_as_of_joins(table_with_joins).map_or_else(ControlFlow::Break, ControlFlow::Continue),
             },
             // Without a table name, a subquery's columns could not be distinguished from the aliases of the outer query.
             TableFactor::Derived { alias: alias @ None, .. } => {
@@ -146,6 +145,15 @@ impl VisitorMut for SyntaxRewriter<'_> {
     }
 }
 
+fn normalize_as_of_joins(table: &mut TableWithJoins) -> Result<(), QueryError> {
+    for join in &mut table.joins {
+        if let JoinOperator::AsOf { match_condition, constraint } = &mut join.join_operator {
+            normalize_match(match_condition, constraint, table_name(&join.relation).ok().as_ref())?;
+        }
+    }
+    Ok(())
+}
+
 /// Moves the sort keys that read a hidden input column into the select list, and drops them in an outer query.
 fn select_sort_keys(query: &mut Query) -> Result<(), QueryError> {
     let (SetExpr::Select(select), Some(OrderBy { kind: OrderByKind::Expressions(keys), .. })) =
@@ -169,8 +177,7 @@ fn select_sort_keys(query: &mut Query) -> Result<(), QueryError> {
         return Ok(());
     }
     let template = format!("SELECT * EXCLUDE ({}) FROM (SELECT 1) AS sorted", added.join(", "));
-    let outer = Parser::new(&StreamDialect).try_with_sql(&template).and_then(|mut parser| parser.parse_query());
-    let inner = std::mem::replace(query, *outer.map_err(|error| QueryError::Internal(error.to_string()))?);
+    let inner = std::mem::replace(query, *parse_query(&template)?);
     if let SetExpr::Select(select) = &mut *query.body
         && let TableFactor::Derived { subquery, .. } = &mut select.from[0].relation
     {

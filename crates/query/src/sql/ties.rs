@@ -19,18 +19,18 @@ use datafusion::logical_expr::{
     WindowFrame, WindowFrameUnits, WindowFunctionDefinition, lit,
 };
 
+use super::functions::TWAP;
 use crate::scan::{OFFSET_INDEX, StreamTable};
 
 /// Aggregates whose result depends on the order of their rows.
 const ORDERED_AGGREGATES: &[&str] = &["array_agg", "first_value", "last_value", "nth_value"];
 
-pub(crate) fn break_ties(plan: LogicalPlan) -> Result<LogicalPlan> {
-    let mut offsets = OffsetColumns::default();
+pub(crate) fn break_ties(plan: LogicalPlan, offsets: &mut OffsetColumns) -> Result<LogicalPlan> {
     let plan = plan.transform_up_with_subqueries(|node| {
         Ok(Transformed::yes(match node {
-            LogicalPlan::Aggregate(aggregate) => order_aggregate(aggregate, &mut offsets)?,
-            LogicalPlan::Window(window) => order_window(window, &mut offsets)?,
-            LogicalPlan::Sort(sort) => order_sort(sort, &mut offsets)?,
+            LogicalPlan::Aggregate(aggregate) => order_aggregate(aggregate, offsets)?,
+            LogicalPlan::Window(window) => order_window(window, offsets)?,
+            LogicalPlan::Sort(sort) => order_sort(sort, offsets)?,
             other => other,
         }))
     })?;
@@ -58,22 +58,23 @@ fn restore_columns(plan: LogicalPlan, schema: &DFSchema) -> Result<LogicalPlan> 
 
 fn order_sort(mut sort: Sort, offsets: &mut OffsetColumns) -> Result<LogicalPlan> {
     let schema = sort.input.schema().clone();
-    let tie_break = offsets.tie_break(&mut sort.input, &sort.expr)?;
-    extend_order(&mut sort.expr, &tie_break);
+    offsets.complete_order(&mut sort.input, &mut sort.expr)?;
     restore_columns(LogicalPlan::Sort(sort), &schema)
 }
 
 fn order_aggregate(mut aggregate: Aggregate, offsets: &mut OffsetColumns) -> Result<LogicalPlan> {
     for expr in &mut aggregate.aggr_expr {
-        if let Expr::AggregateFunction(mut call) = expr.clone().unalias_nested().data
-            && ORDERED_AGGREGATES.contains(&call.func.name())
-            && !call.params.distinct
-        {
-            let tie_break = offsets.tie_break(&mut aggregate.input, &call.params.order_by)?;
-            extend_order(&mut call.params.order_by, &tie_break);
-            let (qualifier, name) = expr.qualified_name();
-            *expr = Expr::AggregateFunction(call).alias_qualified(qualifier, name);
+        let Expr::AggregateFunction(mut call) = expr.clone().unalias_nested().data else { continue };
+        if ORDERED_AGGREGATES.contains(&call.func.name()) && !call.params.distinct {
+            offsets.complete_order(&mut aggregate.input, &mut call.params.order_by)?;
+        } else if let (TWAP, [_, time]) = (call.func.name(), &call.params.args[..]) {
+            let tie_break = offsets.tie_break(&mut aggregate.input, &[time.clone().sort(true, false)])?;
+            call.params.args.extend(tie_break.into_iter().take(2).map(|key| key.expr));
+        } else {
+            continue;
         }
+        let (qualifier, name) = expr.qualified_name();
+        *expr = Expr::AggregateFunction(call).alias_qualified(qualifier, name);
     }
     LogicalPlan::Aggregate(aggregate).recompute_schema()
 }
@@ -93,7 +94,7 @@ fn tie_dependence(call: &WindowFunction) -> TieDependence {
     let is_whole_partition = frame.start_bound.is_unbounded() && frame.end_bound.is_unbounded();
     let counts_rows = frame.units == WindowFrameUnits::Rows;
     match call.fun.name() {
-        "row_number" | "lag" | "lead" | "ntile" => TieDependence::Rows,
+        "row_number" | "lag" | "lead" | "ntile" | "ema" => TieDependence::Rows,
         "first_value" | "last_value" | "nth_value" if counts_rows => TieDependence::Rows,
         "first_value" | "last_value" | "nth_value" => TieDependence::Peers,
         _ if counts_rows && !is_whole_partition && matches!(call.fun, WindowFunctionDefinition::AggregateUDF(_)) => {
@@ -171,7 +172,7 @@ fn first_column_index(expr: &Expr, schema: &DFSchema) -> Option<usize> {
 
 /// Adds the columns that order a plan's rows to its output.
 #[derive(Default)]
-struct OffsetColumns {
+pub(crate) struct OffsetColumns {
     added: usize,
 }
 
@@ -179,6 +180,13 @@ impl OffsetColumns {
     fn next_name(&mut self) -> String {
         self.added += 1;
         format!("tie break #{}", self.added)
+    }
+
+    /// Appends the keys that break the ties of `order`, and adds their columns to `plan`.
+    pub(crate) fn complete_order(&mut self, plan: &mut Arc<LogicalPlan>, order: &mut Vec<SortKey>) -> Result<()> {
+        let tie_break = self.tie_break(plan, order)?;
+        extend_order(order, &tie_break);
+        Ok(())
     }
 
     /// Returns the keys that decide among the rows of `plan` that tie in `order`. Rows of no stream have none.
@@ -208,6 +216,10 @@ impl OffsetColumns {
             LogicalPlan::Window(window) => {
                 let width = window.input.schema().fields().len();
                 self.expose(&mut window.input, given.map(|index| (index < width).then_some(index)))?
+            }
+            LogicalPlan::AsOfJoin(join) => {
+                let width = join.left.schema().fields().len();
+                self.expose(&mut join.left, given.map(|index| (index < width).then_some(index)))?
             }
             LogicalPlan::Join(join) => match join.join_type {
                 JoinType::LeftSemi | JoinType::LeftAnti | JoinType::LeftMark => self.expose(&mut join.left, given)?,

@@ -28,6 +28,8 @@ const MAX_DRAIN_BYTES: usize = 256 << 10;
 pub(crate) struct DrainableBody {
     /// The wrapped request body; `None` once it has ended.
     body: Option<Incoming>,
+    /// The unread body of a request that came through no socket.
+    local: Option<Bytes>,
     /// True if the client sent `Expect: 100-continue` and is still waiting for that response, which is sent when the
     /// request body is first read.
     awaits_continue: bool,
@@ -56,6 +58,7 @@ pub(crate) fn track_body(
     (
         DrainableBody {
             body,
+            local: None,
             awaits_continue: headers.contains_key(EXPECT),
             return_to: Some(return_to),
             activity,
@@ -89,13 +92,20 @@ impl RequestBodyDrainGuard {
     }
 }
 
+impl DrainableBody {
+    /// Returns the body of a request that is made within the process.
+    pub(crate) fn from_bytes(bytes: Bytes, activity: Arc<ConnectionTimeoutTracker>) -> Self {
+        Self { body: None, local: Some(bytes), awaits_continue: false, return_to: None, activity, received_while_idle: None }
+    }
+}
+
 impl Body for DrainableBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
         self.awaits_continue = false;
-        let Some(body) = &mut self.body else { return Poll::Ready(None) };
+        let Some(body) = &mut self.body else { return Poll::Ready(self.local.take().map(|bytes| Ok(Frame::data(bytes)))) };
         let polled = Pin::new(body).poll_frame(cx);
         if matches!(polled, Poll::Ready(None | Some(Err(_)))) {
             self.body = None;
@@ -120,11 +130,11 @@ impl Body for DrainableBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.as_ref().is_none_or(Body::is_end_stream)
+        self.local.is_none() && self.body.as_ref().is_none_or(Body::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.as_ref().map_or_else(|| SizeHint::with_exact(0), Body::size_hint)
+        self.body.as_ref().map_or_else(|| SizeHint::with_exact(self.local.as_ref().map_or(0, Bytes::len) as u64), Body::size_hint)
     }
 }
 

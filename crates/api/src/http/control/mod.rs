@@ -7,5 +7,5 @@ pub(crate) mod routes;
 mod status;
 
 pub(crate) use openapi::{CallerInfoErrors, ControlRoutesOpenApiDoc, ListAccessErrors};
-pub(super) use request::query_pairs;
+pub(crate) use request::query_pairs;
 pub(crate) use routes::{CONTROL_API_PREFIX, router};

@@ -32,7 +32,7 @@ pub(super) struct StreamListParams {
 }
 
 /// Splits a query string into percent-decoded key-value pairs.
-pub(in crate::http) fn query_pairs(query: &str) -> impl Iterator<Item = (String, String)> {
+pub(crate) fn query_pairs(query: &str) -> impl Iterator<Item = (String, String)> {
     query.split('&').filter(|segment| !segment.is_empty()).map(|segment| {
         let (key, value) = segment.split_once('=').unwrap_or((segment, ""));
         (percent_decode(key.as_bytes(), true), percent_decode(value.as_bytes(), true))

@@ -1,5 +1,6 @@
 //! Selects the requests that are routed, and acts on the router's decision.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::ops::ControlFlow;
 
 use axum::body::Body;
@@ -41,6 +42,7 @@ impl HttpRequestDispatcher {
         if matches!(route, Route::Local) {
             return ControlFlow::Continue(request);
         }
+        self.forwarded_total.fetch_add(1, Relaxed);
         client.ticket_holder = self.hold_ticket(&mut request).await;
         ControlFlow::Break(self.forward(request.map(Body::new), &client, route).await)
     }

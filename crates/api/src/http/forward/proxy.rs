@@ -35,6 +35,7 @@ use crate::http::event_stream_retry::original_status;
 use crate::http::routes::HttpRequestDispatcher;
 use crate::http::routing::{Upstream, UpstreamTrust};
 use crate::http::settings::HttpSettings;
+use crate::http::routing::ProbeFailure;
 use crate::query::QUERY_PATH;
 
 /// Maximum number of nodes that forward one request: six levels of relays, a node of another group, a follower and a
@@ -182,17 +183,17 @@ impl Forwarder {
     }
 
     /// Asks the node at `url` whether it is ready, in the way in which a request would be forwarded to it.
-    pub(crate) async fn probe(&self, settings: &HttpSettings, url: &str) -> Result<(), String> {
-        let uri = target_uri(&Uri::from_static("/readyz"), url, settings).ok_or("invalid URL")?;
+    pub(crate) async fn probe(&self, settings: &HttpSettings, url: &str) -> Result<(), ProbeFailure> {
+        let uri = target_uri(&Uri::from_static("/readyz"), url, settings).ok_or_else(|| ProbeFailure::NoAnswer("invalid URL".to_owned()))?;
         let client = self.connector.client(&uri, None, settings.certificates.as_ref()).await;
         let mut request = Request::new(SharedRequestBody::new(Body::empty()));
         *request.uri_mut() = uri;
         // An established connection would hide that new ones fail.
         request.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        let response = client.map_err(|error| error.to_string())?.request(request).await;
-        match response.map_err(|error| root_cause(&error))?.status() {
+        let response = client.map_err(|error| ProbeFailure::NoAnswer(error.to_string()))?.request(request).await;
+        match response.map_err(|error| ProbeFailure::NoAnswer(root_cause(&error)))?.status() {
             StatusCode::OK => Ok(()),
-            status => Err(format!("/readyz answers {status}")),
+            status => Err(ProbeFailure::NotReady(status.as_u16())),
         }
     }
 

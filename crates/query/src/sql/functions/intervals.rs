@@ -82,7 +82,7 @@ impl ScalarUDFImpl for SplitDays {
     }
 }
 
-pub(super) fn nanos_per(unit: TimeUnit) -> i128 {
+pub(crate) fn nanos_per(unit: TimeUnit) -> i128 {
     match unit {
         TimeUnit::Second => 1_000_000_000,
         TimeUnit::Millisecond => 1_000_000,

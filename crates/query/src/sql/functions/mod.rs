@@ -2,17 +2,24 @@
 
 mod aggregates;
 mod arithmetic;
+mod averages;
 mod date_bin;
+mod date_diff;
 mod date_trunc;
 mod doubles;
 mod intervals;
 mod json;
+mod marks;
 mod moments;
 mod named_cast;
+mod pick;
 mod quantiles;
 mod registry;
+mod sliding;
 mod sum;
+mod time_pattern;
 mod time_zone;
+mod wide;
 
 pub(crate) use arithmetic::MAX_NARROW_SCALE;
 pub(super) use arithmetic::{NEGATE, arithmetic, shorten_name, with_positive_nan};
@@ -23,3 +30,13 @@ pub(super) use named_cast::NAMED_CAST;
 pub(super) use quantiles::rolling_quantile;
 pub(crate) use registry::register_functions;
 pub(super) use time_zone::{at_time_zone, check_named_zone, without_late_zones};
+pub(super) use averages::TWAP;
+pub(crate) use averages::exponential_averages;
+pub(crate) use date_bin::bucket_of;
+pub(crate) use intervals::nanos_per;
+pub(crate) use moments::{Moments, STATISTICS};
+pub(crate) use pick::use_fast_picks;
+pub(crate) use sliding::{SlidingQueue, Summary};
+pub(crate) use sum::sum_overflow;
+pub(super) use time_pattern::chrono_format;
+pub(crate) use wide::{can_widen, narrow, widen};

@@ -9,11 +9,13 @@ use datafusion::common::{ScalarValue, internal_err};
 use datafusion::error::Result;
 use datafusion::logical_expr::Accumulator;
 
+use super::sliding::{SlidingQueue, Summary};
+
 /// Computes an aggregate from the moments of at least one row.
-pub(super) type Statistic = fn(&Moments) -> Option<f64>;
+pub(crate) type Statistic = fn(&Moments) -> Option<f64>;
 
 /// The aggregates of `(y)` or `(y, x)`, by DataFusion's names.
-pub(super) const STATISTICS: &[(&str, Statistic)] = &[
+pub(crate) const STATISTICS: &[(&str, Statistic)] = &[
     ("sum", |it| Some(it.sum_y)),
     ("avg", |it| Some(it.sum_y / it.count)),
     ("var", |it| it.per_degree_of_freedom(it.yy)),
@@ -35,7 +37,7 @@ pub(super) const STATISTICS: &[(&str, Statistic)] = &[
 
 /// A summary of pairs `(y, x)`. `xx`, `yy` and `xy` are the sums of products of deviations from the means.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Moments {
+pub(crate) struct Moments {
     count: f64,
     sum_y: f64,
     mean_x: f64,
@@ -45,8 +47,10 @@ pub(super) struct Moments {
     xy: f64,
 }
 
-impl Moments {
-    fn of(y: f64, x: f64) -> Self {
+impl Summary for Moments {
+    type Value = (f64, f64);
+
+    fn of((y, x): (f64, f64)) -> Self {
         Self { count: 1.0, sum_y: y, mean_x: x, mean_y: y, ..Self::default() }
     }
 
@@ -70,6 +74,12 @@ impl Moments {
             xy: self.xy + other.xy + dx * dy * weight,
         }
     }
+}
+
+impl Moments {
+    pub(crate) fn evaluate(&self, statistic: Statistic) -> Option<f64> {
+        if self.count > 0.0 { statistic(self) } else { None }
+    }
 
     fn per_degree_of_freedom(&self, sum: f64) -> Option<f64> {
         (self.count > 1.0).then(|| sum / (self.count - 1.0))
@@ -84,20 +94,16 @@ impl Moments {
     }
 }
 
-/// The rows of a frame that have no null, as a queue made of two stacks.
+/// The rows of a frame that have no null.
 #[derive(Debug)]
 pub(super) struct SlidingMoments {
     statistic: Statistic,
-    /// The older rows, oldest last. Each entry summarizes its row and the entries before it.
-    older: Vec<Moments>,
-    /// The newer rows, oldest first, and their summary.
-    newer: Vec<(f64, f64)>,
-    newer_moments: Moments,
+    rows: SlidingQueue<Moments>,
 }
 
 impl SlidingMoments {
     pub(super) fn new(statistic: Statistic) -> Self {
-        Self { statistic, older: Vec::new(), newer: Vec::new(), newer_moments: Moments::default() }
+        Self { statistic, rows: SlidingQueue::default() }
     }
 }
 
@@ -109,25 +115,12 @@ fn pairs(values: &[ArrayRef]) -> impl Iterator<Item = (f64, f64)> {
 
 impl Accumulator for SlidingMoments {
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        for (y, x) in pairs(values) {
-            self.newer.push((y, x));
-            self.newer_moments = self.newer_moments.merge(Moments::of(y, x));
-        }
+        pairs(values).for_each(|pair| self.rows.push(pair));
         Ok(())
     }
 
     fn retract_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        for _ in pairs(values) {
-            if self.older.is_empty() {
-                let mut summary = Moments::default();
-                for (y, x) in self.newer.drain(..).rev() {
-                    summary = Moments::of(y, x).merge(summary);
-                    self.older.push(summary);
-                }
-                self.newer_moments = Moments::default();
-            }
-            self.older.pop();
-        }
+        pairs(values).for_each(|_| self.rows.pop());
         Ok(())
     }
 
@@ -136,12 +129,11 @@ impl Accumulator for SlidingMoments {
     }
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
-        let moments = self.older.last().copied().unwrap_or_default().merge(self.newer_moments);
-        Ok(ScalarValue::Float64(if moments.count > 0.0 { (self.statistic)(&moments) } else { None }))
+        Ok(ScalarValue::Float64(self.rows.summary().evaluate(self.statistic)))
     }
 
     fn size(&self) -> usize {
-        size_of_val(self) + size_of_val(&self.older[..]) + size_of_val(&self.newer[..])
+        size_of_val(self) + self.rows.size_bytes()
     }
 
     fn state(&mut self) -> Result<Vec<ScalarValue>> {

@@ -15,6 +15,8 @@ use datafusion::logical_expr::function::{AccumulatorArgs, StateFieldsArgs};
 use datafusion::logical_expr::utils::AggregateOrderSensitivity;
 use datafusion::logical_expr::{Accumulator, AggregateUDF, AggregateUDFImpl, Signature};
 
+use super::wide::flip;
+
 pub(super) fn register(state: &mut SessionState) -> Result<()> {
     let inner = state.udaf("percentile_cont")?;
     state.register_udaf(Arc::new(Quantile { inner, is_window: false }.into())).map(drop)
@@ -124,11 +126,6 @@ impl Accumulator for Percentile {
 
 /// The number of copies of each value. A value is the digits of a decimal, or the [sortable bits](flip) of a double.
 type Multiset = BTreeMap<i256, usize>;
-
-/// Maps the bits of a double to an integer in the same order, and back.
-fn flip(bits: i64) -> i64 {
-    if bits < 0 { bits ^ i64::MAX } else { bits }
-}
 
 /// Keeps the values of a frame in two sorted parts, which meet at the quantile.
 #[derive(Debug)]

@@ -15,7 +15,7 @@ use datafusion::error::{DataFusionError, Result};
 use datafusion::logical_expr::{Accumulator, EmitTo, GroupsAccumulator};
 use datafusion_functions_aggregate_common::aggregate::groups_accumulator::prim_op::PrimitiveGroupsAccumulator;
 
-fn overflow(data_type: &DataType) -> DataFusionError {
+pub(crate) fn sum_overflow(data_type: &DataType) -> DataFusionError {
     let advice = if data_type.is_integer() { "DECIMAL(38,0) or DOUBLE" } else { "DOUBLE" };
     exec_datafusion_err!("overflow: a sum exceeds {data_type}; cast its argument to {advice}")
 }
@@ -50,7 +50,7 @@ impl<T: ArrowPrimitiveType<Native: Hash + Eq> + std::fmt::Debug> Accumulator for
                 values.filter(is_new).try_fold(self.sum, add)
             }
         };
-        self.sum = sum.ok_or_else(|| overflow(&self.data_type))?;
+        self.sum = sum.ok_or_else(|| sum_overflow(&self.data_type))?;
         Ok(())
     }
 
@@ -64,7 +64,7 @@ impl<T: ArrowPrimitiveType<Native: Hash + Eq> + std::fmt::Debug> Accumulator for
                 }
                 entry.remove();
             }
-            self.sum = self.sum.sub_checked(value).map_err(|_| overflow(&self.data_type))?;
+            self.sum = self.sum.sub_checked(value).map_err(|_| sum_overflow(&self.data_type))?;
         }
         Ok(())
     }
@@ -116,7 +116,7 @@ impl CheckedSums {
     }
 
     fn check(&self) -> Result<()> {
-        if self.has_overflowed.load(Relaxed) { Err(overflow(&self.data_type)) } else { Ok(()) }
+        if self.has_overflowed.load(Relaxed) { Err(sum_overflow(&self.data_type)) } else { Ok(()) }
     }
 }
 
