@@ -1,6 +1,7 @@
 """`streamcast-uring demo`, read by DuckDB and by the official client's snapshot and live views."""
 
 import asyncio
+import csv
 import json
 import os
 import re
@@ -10,11 +11,13 @@ import threading
 import time
 import unittest
 import urllib.request
+from decimal import Decimal
 from types import SimpleNamespace
 
 import websockets
 from streamcast import LATEST, Stream
 
+from support import conda, postgres
 from support import table_readers as readers
 from support.settings import BINARY
 
@@ -103,7 +106,17 @@ class DemoCommand(unittest.TestCase):
         bars = [json.loads(line) for line in output.splitlines()]
         self.assertTrue(bars)
         for bar in bars:
-            self.assertTrue(bar["low"] <= min(bar["open"], bar["close"]) <= max(bar["open"], bar["close"]) <= bar["high"], bar)
+            low, high, *ends = (Decimal(bar[name]) for name in ("low", "high", "open", "close"))
+            self.assertTrue(low <= min(ends) <= max(ends) <= high, bar)
+
+    def test_2_banner_psql_command_joins_trades_with_quotes(self):
+        command = re.search(r'^psql .*?"$(?<!-c ")', self.banner, re.M | re.S)[0]
+        programs = conda.programs("postgresql", postgres.VERSION)
+        output = subprocess.run(f"{programs}/{command} --csv", shell=True, stdout=subprocess.PIPE, check=True, timeout=60, text=True).stdout
+        rows = list(csv.DictReader(output.splitlines()))
+        self.assertEqual(len(rows), 5)
+        for row in rows:
+            self.assertTrue(Decimal(row["bid"]) <= Decimal(row["price"]) <= Decimal(row["ask"]), row)
 
     def test_2_banner_subscribe_snippets_work(self):
         line = re.search(r"^.* subscribe .*$", self.banner, re.M)[0]

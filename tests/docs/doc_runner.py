@@ -12,7 +12,7 @@ The info string of a block decides what happens to it:
     ... endless         runs until it has printed the expected output, then is killed (the reader's Ctrl-C)
     ... retry           is repeated until it prints the expected output, for results of background work
 
-Any other block is an error. The default port is replaced by a free one, so that pages can run in parallel.
+Any other block is an error. The default ports are replaced by free ones, so that pages can run in parallel.
 """
 
 import contextlib
@@ -34,10 +34,11 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from harness.server import free_port
-from support import conda
+from support import conda, postgres
 from support.settings import REPOSITORY
 
 DEFAULT_PORT = "8765"
+POSTGRES_PORT = "8432"
 TIMEOUT_S = 90
 #: Programs that change the host, need the network or build the project.
 SKIPPABLE = {"sudo", "systemctl", "journalctl", "podman", "docker", "cargo", "pip"}
@@ -128,6 +129,10 @@ def _jq() -> str:
     return shutil.which("jq") or str(conda.programs("jq", "1.7.1") / "jq")
 
 
+def _psql() -> str:
+    return shutil.which("psql") or str(conda.programs("postgresql", postgres.VERSION) / "psql")
+
+
 class Process:
     """A child in its own process group, with its output in files."""
 
@@ -158,7 +163,7 @@ class Terminal:
     """A shell in an empty directory, with the programs that the pages use on its PATH. A context manager."""
 
     def __init__(self, scratch: Path, environment: dict[str, str] | None = None):
-        self.port = free_port()
+        self.port, self.postgres_port = free_port(), free_port()
         self.directory, self._logs, self._home = (scratch / name for name in ("work", "logs", "home"))
         for directory in (self.directory, self._logs, self._home / "bin"):
             directory.mkdir(parents=True)
@@ -185,6 +190,7 @@ class Terminal:
         programs = {
             "python": f'exec {shlex.quote(sys.executable)} "$@"',
             "jq": f'exec {shlex.quote(_jq())} "$@"',
+            "psql": f'exec {shlex.quote(_psql())} "$@"',
             # The broker uses the default port without naming it.
             "streamcast-uring": f"""case "$*" in *"--listen 127.0.0.2:"*) exec {binary} "$@" ;; esac
             case "${{1:-serve}}" in
@@ -209,7 +215,7 @@ class Terminal:
         return self._logs / f"step-{self._steps}"
 
     def _with_port(self, text: str) -> str:
-        return text.replace(f":{DEFAULT_PORT}", f":{self.port}")
+        return text.replace(f":{DEFAULT_PORT}", f":{self.port}").replace(f":{POSTGRES_PORT}", f":{self.postgres_port}")
 
     def spawn(self, command: list, **options) -> Process:
         """Starts a process that is killed at the latest when the terminal closes."""

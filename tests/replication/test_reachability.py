@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import json
 import os
 import socket
@@ -109,9 +110,33 @@ class UnreachableLeaderTests(ProgressCase):
         advertised = self.enterContext(socket.socket())
         advertised.bind(("127.0.0.1", 0))
         leader = await self.member("a", replication=f"advertise = 'http://127.0.0.1:{advertised.getsockname()[1]}'")
+
+        async def publish() -> None:
+            for number in itertools.count():
+                await self.insert(leader, number)
+                await asyncio.sleep(0.2)
+
+        # The leader serves a client, and none asks the follower, so the leader stays.
+        publisher = asyncio.create_task(publish())
+        self.addCleanup(publisher.cancel)
         follower = await self.member("b")
         await eventually(lambda: "the leader is unreachable or not ready" in follower.output(), "the leader is not probed")
-        await self.wait_for_status(follower, "leader_unavailable")
+        for _ in range(5):
+            await self.wait_for_status(follower, "leader_unavailable")
+            await asyncio.sleep(1)
         self.addCleanup((await asyncio.start_server(forward, sock=advertised)).close)
         await self.wait_for_status(follower, "ready")
-        await self.insert(follower, 1)
+        await self.insert(follower, -1)
+        self.assertEqual(await leader.metric("leader"), 1)
+
+    async def test_a_follower_replaces_a_leader_that_accepts_no_connections(self) -> None:
+        advertised = self.enterContext(socket.socket())
+        advertised.bind(("127.0.0.1", 0))
+        leader = await self.member("a", replication=f"advertise = 'http://127.0.0.1:{advertised.getsockname()[1]}'")
+        await self.insert(leader, 1)
+        follower = await self.member("b")
+        await eventually(lambda: "the leader is unreachable or not ready" in follower.output(), "the leader is not probed")
+        await self.insert(follower, 2)
+        self.assertEqual((await follower.metric("leader"), follower.ids()), (1, {1: 1, 2: 2}))
+        await self.wait_for_replica(leader, 3)
+        await self.insert(leader, 3)

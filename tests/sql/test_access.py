@@ -52,9 +52,8 @@ def test_every_named_table_needs_a_grant(broker):
 
 def test_catalog_lists_only_granted_streams(broker):
     assert broker.rows("SHOW TABLES", DESK) == [["t"]]
-    for sql in "SELECT * FROM information_schema.tables", "SELECT * FROM information_schema.columns":
-        body = broker.query(sql, DESK).body
-        assert b"secret" not in body and b"hidden" not in body, sql
+    for relation in "tables", "columns":
+        assert broker.rows(f"SELECT DISTINCT table_name FROM information_schema.{relation}", DESK) == [["t"]]
     for sql in "SELECT * FROM public.{}", "SELECT * FROM datafusion.public.{}", "SHOW COLUMNS FROM {}":
         denied, absent = broker.query(sql.format("secret"), DESK), broker.query(sql.format("absent"), DESK)
         assert denied.status >= 400 and denied.body.replace(b"secret", b"absent") == absent.body, sql

@@ -4,6 +4,7 @@ import math
 import os
 import random
 from decimal import Decimal
+from itertools import islice
 
 import duckdb
 import pyarrow as pa
@@ -12,6 +13,7 @@ import pytest
 from sql import market
 from sql.grammar import Grammar, spell
 from sql.sql_broker import NO_SEALING, SqlBroker
+from sql.time_series import TimeSeriesGrammar
 from support.settings import size
 
 QUERIES = size("SQL_GENERATED_QUERIES", short=150, full=10_000)
@@ -69,27 +71,40 @@ def difference(found: list[tuple], expected: list[tuple], *, is_ordered: bool) -
     return next((f"{ours}, expected {theirs}" for ours, theirs in zip(found, expected, strict=True) if not is_same(ours, theirs)), None)
 
 
+def general_queries(rng: random.Random):
+    """Yields a query, its spelling for DuckDB, and whether the order of its rows is determined."""
+    grammar = Grammar(rng)
+    while True:
+        text, is_ordered = grammar.query()
+        yield spell(text, for_duckdb=False), spell(text, for_duckdb=True), is_ordered
+
+
+def time_series_queries(rng: random.Random):
+    grammar = TimeSeriesGrammar(rng)
+    while True:
+        yield *grammar.query(), False
+
+
 @pytest.mark.timeout(QUERIES * 2)
 @pytest.mark.parametrize("threads", [1, 2])
-def test_generated_queries_have_the_right_answer(threads):
+@pytest.mark.parametrize("queries", [general_queries, time_series_queries])
+def test_generated_queries_have_the_right_answer(queries, threads):
     rng = random.Random(SEED + threads)
-    grammar = Grammar(rng)
     faults, compared = [], 0
     # A query has one partition for each background core.
     cores = ",".join(map(str, rng.sample(sorted(os.sched_getaffinity(0)), min(threads, len(os.sched_getaffinity(0))))))
     with SqlBroker(NO_SEALING, head=f'background_cores = "{cores}"') as broker, duckdb.connect(config={"threads": 1}) as oracle:
         oracle.sql("SET TimeZone = 'UTC'")
         load(broker, oracle, rng)
-        for _ in range(QUERIES):
-            text, is_ordered = grammar.query()
+        for ours, theirs, is_ordered in islice(queries(rng), QUERIES):
             try:
-                expected = values(oracle.sql(spell(text, for_duckdb=True)).to_arrow_table())
+                expected = values(oracle.sql(theirs).to_arrow_table())
             except (duckdb.OutOfRangeException, duckdb.ConversionException):
                 # DuckDB computes with decimals and literals in narrower types.
                 continue
             compared += 1
             for hint in ("", "/*+ unoptimized */ "):
-                sql = hint + spell(text, for_duckdb=False)
+                sql = hint + ours
                 answer = broker.query(sql, format="arrow")
                 fault = answer.body[:400]
                 if answer.status == 200:

@@ -148,6 +148,15 @@ fn prepare(job: &SubprocessJob, suite: &str) -> Result {
         }
         "log_backends" => job.run(&mut cargo::checked("build --workspace --example log_node")?),
         "perf" => job.run(&mut cargo::checked("build --workspace --bin streamcast-perf")?),
+        "postgres" => {
+            // The tests of these clients skip themselves if they are missing.
+            for installed in [setup::ensure_jdbc(job), setup::ensure_program(job, "ip", "iproute2")] {
+                if let Err(TaskError::Interrupted) = installed {
+                    return installed;
+                }
+            }
+            setup::NodeTools::ensure(job).map(drop)
+        }
         "proxies" => ["nginx", "haproxy"]
             .into_iter()
             .try_for_each(|server| setup::ensure_server(job, server))

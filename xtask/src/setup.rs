@@ -90,6 +90,12 @@ pub(crate) fn ensure_chromium(job: &SubprocessJob) -> Result {
         .or_else(|_| ensure_program(job, "chromium", "chromium"))
 }
 
+/// Installs a JDK and pgJDBC if they are missing.
+pub(crate) fn ensure_jdbc(job: &SubprocessJob) -> Result {
+    ensure_program(job, "javac", "default-jdk-headless")?;
+    if Path::new("/usr/share/java/postgresql.jar").is_file() { Ok(()) } else { install_package(job, "libpostgresql-jdbc-java") }
+}
+
 /// Installs a Debian package. Returns [`TaskError::Skipped`] unless we are root on a system with apt.
 fn install_package(job: &SubprocessJob, package: &str) -> Result {
     if !is_root() || !is_installed("apt-get") {

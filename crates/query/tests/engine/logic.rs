@@ -109,4 +109,4 @@ macro_rules! logic_tests {
     )+};
 }
 
-logic_tests!(aggregates, errors, json_values, names, numbers, ordering, synonyms, ties, time, windows);
+logic_tests!(aggregates, errors, json_values, market_data, names, numbers, ordering, synonyms, ties, time, windows);
