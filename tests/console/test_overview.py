@@ -17,9 +17,10 @@ ADDRESS = os.environ.get("CONSOLE_ADDRESS")
 TAIL = "/streams/trades/tail"
 #: Every page, with text that it shows once it has loaded.
 PAGES = {
-    "/": "trades", "/streams": "2 streams", "/create": "3 columns", "/streams/trades": "file://", TAIL: "-USD",
+    "/": "trades", "/streams": "3 streams", "/create": "3 columns", "/streams/trades": "file://", TAIL: "-USD",
     "/streams/trades/history": "-USD", "/streams/trades/connections": "publisher", "/streams/trades/snippets": "wscat",
-    "/streams/trades/settings": "Remove it there first", "/connections": "publisher", "/access": "Authentication is disabled",
+    "/streams/trades/settings": "Remove it there first", "/sql": "quotes", "/connections": "publisher",
+    "/access": "Authentication is disabled",
 }
 
 FOCUSED = """() => {
@@ -46,11 +47,12 @@ class Console(Page):
 
     def test_streams_are_listed_with_their_rates(self):
         with self.page() as page:
-            expect(page.locator("#busiest-table a")).to_have_text(["trades", "host"])
+            either = re.compile("^(trades|quotes)$")
+            expect(page.locator("#busiest-table a")).to_have_text([either, either, "host"])
             expect(page.locator("#shards-table tbody tr").first).to_be_visible()
             expect(page.locator("#drops-table")).to_contain_text("too slow (4429)")
             page.get_by_role("link", name="All streams").click()
-            expect(page.locator("#streams-table a")).to_have_text(["host", "trades"])
+            expect(page.locator("#streams-table a")).to_have_text(["host", "quotes", "trades"])
             trades = page.locator("#streams-table tr", has_text="trades")
             for column in ("Rows/s", "Next offset", "Publishers"):
                 expect(trades.locator(f'[data-label="{column}"]')).to_have_text(re.compile("^[1-9]"))
@@ -124,7 +126,7 @@ class Console(Page):
     def test_the_tail_shows_rows_newest_first(self):
         with self.page(TAIL) as page:
             found = self.rows(page, 60)
-            self.assertEqual(list(found[0]), ["offset", "committed", "event_ts", "symbol", "venue", "price", "amount", "side"])
+            self.assertEqual(list(found[0]), ["offset", "committed", "time", "symbol", "venue", "price", "amount", "side"])
             offsets = [int(row["offset"]) for row in found]
             self.assertEqual(offsets, list(range(offsets[0], offsets[0] - len(offsets), -1)), "offsets are not consecutive and descending")
             # New rows are prepended and the oldest are evicted.
@@ -143,9 +145,9 @@ class Console(Page):
 
     def test_details_show_columns_and_the_table_location(self):
         with self.page("/streams/trades", permissions=["clipboard-read", "clipboard-write"]) as page:
-            expect(page.locator('#columns-table [data-label="Name"]')).to_have_text(["event_ts", "symbol", "venue", "price", "amount", "side"])
-            expect(page.locator('#columns-table [data-label="Type"]')).to_have_text(["int64", "string", "string", "double", "double", "int32"])
-            expect(page.locator("#columns-aside")).to_have_text("key: symbol · sorted by event_ts")
+            expect(page.locator('#columns-table [data-label="Name"]')).to_have_text(["time", "symbol", "venue", "price", "amount", "side"])
+            expect(page.locator('#columns-table [data-label="Type"]')).to_have_text(["date-time", "string", "string", "decimal(12,5)", "decimal(14,4)", "int32"])
+            expect(page.locator("#columns-aside")).to_have_text("key: symbol · sorted by time")
             expect(page.locator("#stream-tags .tag")).to_have_text(["active", "exactly once", "configuration file"])
             page.get_by_role("button", name="Copy: Location of trades").click()
             expect(page.locator("#announcer")).to_contain_text("copied")

@@ -100,4 +100,4 @@ class PriceBoard(Page):
         offset, shown = page.evaluate(f"""[{COUNTERS}[1], [...document.querySelectorAll("article")].map((card) =>
           [card.querySelector("h2").textContent, Number(card.querySelector(".price").textContent.replaceAll(",", ""))])]""")
         frames = read_trades(demo, "offset=1", offset)
-        self.assertEqual(dict(shown), {row["symbol"]: row["price"] for _, _, row in frames})
+        self.assertEqual(dict(shown), {row["symbol"]: float(row["price"]) for _, _, row in frames})
