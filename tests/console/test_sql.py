@@ -1,57 +1,16 @@
 """Browser tests of the SQL page, and of the live tail's time range, projection and latest values."""
 
 import json
-import time
-from datetime import datetime, timezone
-from urllib.parse import quote
+import re
 
 from playwright.sync_api import expect
 
-from console.broker import Broker
-from console.browser import Page
 from console.demo import Demo
+from console.sql_page import BIG, PIXELS, HeldQueries, SqlPage, query_route
 from support.settings import BINARY
 
-SCHEMA = {"type": "object", "required": ["at", "symbol", "price", "id"], "properties": {
-    "at": {"type": "string", "format": "date-time"}, "symbol": {"type": "string"},
-    "price": {"type": "string", "format": "decimal(10,2)"}, "id": {"type": "integer"}}}
-CONFIG = f"[[stream]]\nname = 'ticks'\nkey = ['symbol']\nschema = '{json.dumps(SCHEMA)}'\n"
-BIG = 2**53 + 1
-# Counts the canvas's pixels that have the colour of a CSS custom property.
-PIXELS = """(name) => {
-  const canvas = document.querySelector("#sql-plot canvas");
-  const copy = new OffscreenCanvas(canvas.width, canvas.height).getContext("2d");
-  copy.drawImage(canvas, 0, 0);
-  const { data } = copy.getImageData(0, 0, canvas.width, canvas.height);
-  const color = getComputedStyle(document.documentElement).getPropertyValue(name).match(/\\w\\w/g).map((pair) => parseInt(pair, 16));
-  let count = 0;
-  for (let at = 0; at < data.length; at += 4) count += color.every((value, channel) => Math.abs(data[at + channel] - value) < 4);
-  return count;
-}"""
 
-
-def ticks(minute: int, **prices) -> list:
-    return [{"at": f"2026-01-01T09:{minute:02}:00Z", "symbol": symbol, "price": price, "id": BIG} for symbol, price in prices.items()]
-
-
-class Sql(Page):
-    @classmethod
-    def setUpClass(cls):
-        cls.broker = Broker(BINARY, CONFIG)
-        cls.broker.start()
-        cls.addClassCleanup(cls.broker.folder.cleanup)
-        cls.addClassCleanup(cls.broker.kill)
-        cls.address = cls.broker.address
-        cls.broker.insert("ticks", ticks(0, RARE="1.00", AB="9.50", CD="20.00"))
-        time.sleep(0.01)
-        cls.between = datetime.now(timezone.utc).isoformat()
-        cls.broker.insert("ticks", ticks(1, AB="10.25", CD="19.00") + ticks(2, AB="11.00", CD="21.00"))
-        cls.open_browser()
-
-    def run_query(self, page, sql):
-        page.locator("#sql-text").fill(sql)
-        page.locator("#sql-text").press("Control+Enter")
-
+class Sql(SqlPage):
     def test_result_is_exact_and_has_an_address(self):
         with self.page("/sql") as page:
             self.run_query(page, "SELECT symbol, max(price) AS top, max(id) AS id FROM ticks GROUP BY symbol ORDER BY symbol")
@@ -62,18 +21,9 @@ class Sql(Page):
                 self.assertGreater(page.evaluate(PIXELS, "--s1"), 1000, "one bar per symbol")
                 page.reload()
 
-    def test_text_column_splits_the_chart_into_lines(self):
-        sql = "SELECT at, symbol, price FROM ticks WHERE symbol <> 'RARE' ORDER BY at, symbol"
-        for width, scheme in ((1440, "light"), (390, "dark")):
-            with self.page(f"/sql?q={quote(sql)}", width=width, scheme=scheme) as page:
-                expect(page.locator("#sql-legend")).to_have_text("2026-01-01T09:02:00.000ZAB 11CD 21")
-                self.assertGreater(min(page.evaluate(PIXELS, color) for color in ("--s1", "--s2")), 50)
-                self.assert_readable(page)
-                self.screenshot(page, f"sql-lines-{scheme}")
-
     def test_error_replaces_the_result(self):
         with self.page("/sql?stream=ticks", allowed=[400]) as page:
-            expect(page.locator("#sql-table th").first).to_have_text("time")
+            expect(page.locator("#sql-table th").first).to_have_text("symbol")
             self.run_query(page, "SELECT missing FROM ticks")
             expect(page.locator("#sql-status")).to_contain_text("missing")
             expect(page.locator("#sql-result")).to_be_hidden()
@@ -90,6 +40,105 @@ class Sql(Page):
             self.run_query(page, "SELECT count(*) FROM ticks")
             expect(page.locator("#sql-table td")).to_have_text(["7"])
 
+    def test_cells_keep_their_text_across_chunks(self):
+        text = '<b>"],[{\\ é😀\n{"error":{}}'
+        sql = f"""SELECT value, repeat('{text}', 30) AS "]}}", NULL AS nothing, [{BIG}, 2] AS list, 'null' AS word FROM range(1000)"""
+        with self.page("/sql") as page:
+            self.show_result(page, sql)
+            expect(page.locator("#sql-table th")).to_have_text(["value", "]}", "nothing", "list", "word"])
+            rows = page.evaluate("[...document.querySelectorAll('#sql-table tbody tr')].map((row) => [...row.cells].map((cell) => cell.textContent))")
+            self.assertEqual(rows, [[str(value), text * 30, "null", f"[{BIG},2]", "null"] for value in range(1000)])
+            expect(page.locator("#sql-table td.key")).to_have_count(1000)
+
+    def test_long_result_is_cut_off(self):
+        with self.page("/sql") as page:
+            # The second query could not finish, so its result shows that the page stops reading.
+            for count in (10**6, 10**15):
+                self.run_query(page, f"SELECT value, value % 7 AS r{count} FROM generate_series(1,{count})")
+                expect(page.locator("#sql-table th")).to_have_text(["value", f"r{count}"])
+                expect(page.locator("#sql-status")).to_contain_text("stopped after 50,000 rows; the table shows the first 1,000")
+                expect(page.locator("#sql-chart-note")).to_have_text("The result was cut off after 50,000 rows.")
+                expect(page.locator("#sql-table tbody tr")).to_have_count(1000)
+
+    def test_wide_result_has_a_bounded_number_of_cells(self):
+        columns = ", ".join(f"value AS c{number}" for number in range(100))
+        with self.page(query_route(f"SELECT {columns} FROM range(10000)")) as page:
+            expect(page.locator("#sql-status")).to_contain_text("stopped after 5,000 rows; the table shows the first 100.")
+            expect(page.locator("#sql-table td")).to_have_count(10_000)
+
+    def test_cancel_ends_a_query_whose_rows_are_arriving(self):
+        sql = "SELECT value FROM range(1000000000000000) WHERE value % 1000000000000 < 20000"
+        with self.page("/sql") as page:
+            page.locator("#sql-text").fill(sql)
+            with page.expect_response(lambda response: "range(" in (response.request.post_data or "")):
+                page.locator("#sql-refresh").check()
+            with page.expect_event("requestfailed"):
+                page.locator("#sql-cancel").click()
+            expect(page.locator("#sql-status")).to_have_text("Cancelled.")
+            expect(page.locator("#sql-refresh")).not_to_be_checked()
+            self.assertNotIn("refresh", page.url)
+
+    def test_late_error_shows_its_reason(self):
+        with self.page("/sql", strict=False) as page:
+            with page.expect_response(lambda response: "range(" in (response.request.post_data or "")) as response:
+                self.run_query(page, "SELECT value, 1 / (value - 40000) FROM range(50000)")
+            self.assertEqual(response.value.status, 200)
+            expect(page.locator("#sql-status")).to_contain_text(re.compile("by zero", re.IGNORECASE))
+            expect(page.locator("#sql-result")).to_be_hidden()
+
+    def test_incomplete_result_is_not_shown(self):
+        with self.page("/sql") as page:
+            held = HeldQueries(page, "ticks")
+            self.run_query(page, "SELECT id FROM ticks")
+            held.next().fulfill(body='{"columns":[{"name":"id","type":"BIGINT"}],"rows":[[1],[2]')
+            expect(page.locator("#sql-status")).to_have_text("The connection ended before the result was complete.")
+            expect(page.locator("#sql-result")).to_be_hidden()
+
+    def test_refresh_continues_after_a_failure(self):
+        with self.page("/sql", strict=False) as page:
+            held = HeldQueries(page, "ticks")
+            page.locator("#sql-text").fill("SELECT count(*) FROM ticks")
+            page.locator("#sql-refresh").check()
+            held.next().abort()
+            expect(page.locator("#sql-status")).to_have_text("the broker is unreachable Refresh will try again.")
+            held.next().fulfill(status=429, body=json.dumps({"error": {"code": "query_busy", "message": "too many queries"}}))
+            expect(page.locator("#sql-status")).to_contain_text("too many queries")
+            held.next().fallback()
+            expect(page.locator("#sql-table td")).to_have_text(["7"])
+            expect(page.locator("#sql-result-mark")).to_have_text("refreshing…")
+            expect(page.locator("#sql-refresh")).to_be_checked()
+
+    def test_previous_result_is_marked_until_the_next_arrives(self):
+        with self.page("/sql") as page:
+            marks = page.locator("#sql-chart-mark:visible, #sql-result-mark:visible")
+            self.show_result(page, "SELECT at, price FROM ticks")
+            expect(marks).to_have_count(0)
+            held = HeldQueries(page, "ticks")
+            self.run_query(page, "SELECT at, id FROM ticks")
+            held.next()
+            expect(marks).to_have_text(["previous result"] * 2)
+            expect(page.locator("#sql-result")).to_have_attribute("aria-busy", "true")
+            self.screenshot(page, "sql-previous")
+            page.locator("#sql-cancel").click()
+            expect(marks).to_have_text(["previous result"] * 2)
+            page.locator("#sql-run").click()
+            held.next().fallback()
+            expect(page.locator("#sql-table th")).to_have_text(["at", "id"])
+            expect(marks).to_have_count(0)
+
+    def test_choosing_a_stream_keeps_the_typed_query(self):
+        typed = "SELECT 'my work'"
+        with self.page("/sql") as page:
+            editor = page.locator("#sql-text")
+            editor.fill(typed)
+            page.locator("#sql-stream").select_option("ticks")
+            expect(page.locator("#sql-example")).to_be_enabled()
+            expect(editor).to_have_value(typed)
+            page.locator("#sql-example").select_option(label="Price, minute bars")
+            expect(page.locator("#sql-series")).to_have_value("candles")
+            editor.press("Control+z")
+            expect(editor).to_have_value(typed)
+
     def test_demo_shows_a_price_chart_that_follows_the_trades(self):
         demo = Demo(BINARY)
         self.addCleanup(demo.folder.cleanup)
@@ -100,9 +149,16 @@ class Sql(Page):
             self.rows(page)
             self.go(page, "/sql?stream=trades&refresh")
             expect(page.locator("#sql-series")).to_have_value("candles")
-            page.wait_for_function("() => document.querySelectorAll('#sql-table tbody tr').length >= 4")
+            page.wait_for_function("() => new Set([...document.querySelectorAll('#sql-table td:nth-child(2)')].map((cell) => cell.textContent)).size >= 4")
             self.assertGreater(page.evaluate(PIXELS, "--good") + page.evaluate(PIXELS, "--bad"), 50)
             self.screenshot(page, "sql-candles")
+            page.locator("#sql-refresh").uncheck()
+            labels = page.locator("#sql-example option").all_text_contents()[1:]
+            self.assertIn("Trades with their quotes", labels)
+            for label in labels:
+                page.locator("#sql-example").select_option(label=label)
+                expect(page.locator("#sql-status")).to_have_text(re.compile(r"^[1-9][\d,]* rows? in"))
+            self.show_result(page, page.locator("#sql-text").get_attribute("placeholder"))
 
     def test_tail_by_key_time_range_and_columns(self):
         with self.page("/streams/ticks/tail") as page:

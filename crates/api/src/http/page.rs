@@ -43,7 +43,13 @@ const SCRIPT: &str = concat!(
     include_str!("page/create.js"),
     include_str!("page/overview.js"),
     include_str!("page/access.js"),
+    include_str!("page/result_parser.js"),
+    include_str!("page/query_client.js"),
+    include_str!("page/chart_data.js"),
     include_str!("page/result_chart.js"),
+    include_str!("page/sql_examples.js"),
+    include_str!("page/table_list.js"),
+    include_str!("page/sql_download.js"),
     include_str!("page/sql.js"),
     include_str!("page/main.js"),
 );

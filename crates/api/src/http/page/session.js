@@ -151,23 +151,23 @@ class Session {
 
   /**
    * Sends a request without adding credentials. Resolves to {status, body, text}; status is 0 after a network error or `timeoutMs`
-   * without data. `exact` preserves integers beyond 2^53. A response longer than `maxChars` has status 0 and `tooLarge`.
-   * `controller` lets the caller abort the request.
+   * without data. `exact` preserves integers beyond 2^53. `controller` lets the caller abort the request.
+   * `onChunk` receives the bytes of a 200 response in place of `body` and `text`, and returns false to skip the rest.
    */
-  async send(method, path, { headers = {}, body, exact = false, timeoutMs = REQUEST_TIMEOUT_MS, maxChars = Infinity, controller = new AbortController() } = {}) {
+  async send(method, path, { headers = {}, body, exact = false, timeoutMs = REQUEST_TIMEOUT_MS, onChunk, controller = new AbortController() } = {}) {
     let timer = 0;
     const resetTimeout = () => { clearTimeout(timer); timer = setTimeout(() => controller.abort(), timeoutMs); };
     try {
       resetTimeout();
       const response = await fetch(location.origin + PATH_PREFIX + path, { method, headers, body, signal: controller.signal, credentials: "omit", cache: "no-store" });
-      const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+      const reader = response.body?.getReader(), decoder = new TextDecoder();
       let text = "";
       while (reader) {
         resetTimeout();
         const { done, value } = await reader.read();
         if (done) break;
-        text += value;
-        if (text.length > maxChars) { controller.abort(); return { status: 0, body: null, text: "", tooLarge: true }; }
+        if (!onChunk || response.status !== 200) text += decoder.decode(value, { stream: true });
+        else if (!onChunk(value)) { controller.abort(); break; }
       }
       let parsed = null;
       try { parsed = exact ? parseRow(text) : JSON.parse(text); } catch { /* empty or non-JSON body */ }

@@ -1,158 +1,224 @@
-// The SQL page: runs a query with `POST /v1/query`, and shows its result as a table and a chart.
+// The SQL page: runs the editor's query, and shows its result as a table and a chart.
 
-const QUERY_PATH = "/v1/query", QUERY_REFRESH_MS = 2000, MAX_TABLE_ROWS = 1000, MAX_RESULT_CHARS = 16e6;
-/** The broker ends a query at its own timeout. This one only detects a dead connection. */
-const QUERY_TIMEOUT_MS = 3600e3;
+const QUERY_REFRESH_MS = 2000, MAX_TABLE_ROWS = 1000, MAX_TABLE_CELLS = 10000;
+const RETRY_NOTE = "\nRefresh will try again.";
 
-/** Quotes a name for SQL. Plain lowercase names stay unquoted, except for keywords that cannot be identifiers. */
-function sqlName(name) {
-  const isPlain = /^[a-z_][a-z0-9_]*$/.test(name) && !/^(all|and|case|from|group|limit|not|null|on|or|order|select|table|user|where|with)$/.test(name);
-  return isPlain ? name : `"${name.replaceAll('"', '""')}"`;
+const queryHref = (sql, refreshes) => `#/sql?${new URLSearchParams({ q: sql })}${refreshes ? "&refresh" : ""}`;
+
+/** The number of rows of a result that its table shows. */
+const tableRowCount = ({ columns, rows }) => Math.min(rows.length, MAX_TABLE_ROWS, Math.ceil(MAX_TABLE_CELLS / columns.length));
+
+function renderResultTable(table, result) {
+  const alignment = result.columns.map(({ type }) => (isNumericType(type) ? "n" : ""));
+  const head = result.columns.map(({ name, type }, index) => el("th", { scope: "col", class: alignment[index], title: type, text: name }));
+  const rows = result.rows.slice(0, tableRowCount(result)).map((row) => el("tr", {}, ...row.map((value, index) =>
+    el("td", { class: value === null ? `key ${alignment[index]}` : alignment[index], text: formatCell(value) }))));
+  if (!rows.length) rows.push(el("tr", {}, el("td", { class: "empty", colspan: head.length, text: "No rows." })));
+  table.replaceChildren(el("thead", {}, el("tr", {}, ...head)), el("tbody", {}, ...rows));
 }
 
-/** Returns [label, SQL] pairs for a stream. `row` is one of its rows, or undefined if it has none. */
-function exampleQueries(name, row) {
-  const table = sqlName(name), examples = [];
-  if (Number.isFinite(Number(row?.price ?? NaN))) {
-    const price = typeof row.price === "string" ? "CAST(price AS DOUBLE)" : "price";
-    const symbol = typeof row.symbol === "string" ? `\n  AND symbol = '${row.symbol.replaceAll("'", "''")}'` : "";
-    const bars = (width, period) => `SELECT date_bin(interval '${width}', streamcast_ts) AS time,
-       first_value(${price} ORDER BY litelink_offset) AS open, max(${price}) AS high,
-       min(${price}) AS low, last_value(${price} ORDER BY litelink_offset) AS close, count(*) AS trades
-FROM ${table}
-WHERE streamcast_ts > now() - interval '${period}'${symbol}
-GROUP BY time ORDER BY time`;
-    examples.push(["Price, one-second bars", bars("1 second", "2 minutes")], ["Price, minute bars", bars("1 minute", "2 hours")]);
-  }
-  return [...examples,
-    ["Latest rows", `SELECT * FROM ${table}\nORDER BY litelink_offset DESC\nLIMIT 100`],
-    ["Rows per minute", `SELECT date_trunc('minute', streamcast_ts) AS time, count(*) AS n\nFROM ${table}\nWHERE streamcast_ts > now() - interval '1 hour'\nGROUP BY time ORDER BY time`],
-  ];
+function resultSummary(result, elapsedMs) {
+  const count = pluralize(result.rows.length, "row");
+  const shown = tableRowCount(result) < result.rows.length ? `; the table shows the first ${formatCount(tableRowCount(result))}` : "";
+  if (result.isTruncated) return `The result is too large for the console, which stopped after ${count}${shown}. A download has all rows.`;
+  return `${count} in ${formatMicros(1000 * elapsedMs)}${shown}`;
 }
 
 class SqlPage {
   constructor() {
-    Object.assign(this, { node: byId("view-sql"), section: "sql", editor: byId("sql-text"), sql: "", result: null, running: null, examples: [], generation: 0 });
-    this.chart = new ResultChart(byId("sql-plot"), byId("sql-legend"));
-    this.directory = new StreamDirectory(() => this.listStreams());
+    Object.assign(this, { node: byId("view-sql"), section: "sql", editor: byId("sql-text"), refresh: byId("sql-refresh") });
+    // `sql` is the query that was submitted last, and `shownSql` the one whose result was shown last.
+    Object.assign(this, { sql: "", shownSql: "", running: null, stream: "", examples: [], exampleSql: "", examplesGeneration: 0 });
+    const client = new QueryClient({ session, errorText, Parser: ResultParser });
+    this.client = client;
+    this.chart = new ResultChart();
     this.poller = new Poller(QUERY_REFRESH_MS, () => this.run());
+    this.tables = new TableList({ node: byId("sql-tables"), client, el, onPick: (name) => this.insertName(name), onChange: () => this.listStreams() });
+    this.download = new ResultDownload({ client, formatBytes, onStatus: (text, tone) => {
+      setStatus(byId("sql-download-status"), text, tone);
+      this.updateButtons();
+    } });
+
     onSubmit(byId("sql-form"), () => this.submit());
     this.editor.addEventListener("keydown", (event) => event.key === "Enter" && (event.ctrlKey || event.metaKey) && this.submit());
-    byId("sql-cancel").addEventListener("click", () => { this.stop(); setStatus(byId("sql-status"), "Cancelled."); });
-    byId("sql-refresh").addEventListener("change", ({ target }) => (target.checked ? this.submit() : this.poller.stop()));
+    this.editor.addEventListener("input", () => this.updateButtons());
+    this.refresh.addEventListener("change", () => (this.refresh.checked ? this.submit() : this.stopRefreshing()));
+    byId("sql-cancel").addEventListener("click", () => this.cancel());
     byId("sql-stream").addEventListener("change", ({ target }) => this.loadExamples(target.value));
-    byId("sql-example").addEventListener("change", ({ target }) => this.runExample(target.value));
-    byId("sql-series").addEventListener("change", () => this.drawChart());
+    byId("sql-example").addEventListener("change", ({ target }) => target.value && this.runExample(target.value));
+    byId("sql-tables-reload").addEventListener("click", () => this.loadTables());
+    byId("sql-copy-link").addEventListener("click", () => this.copyLink());
+    for (const button of this.node.querySelectorAll("[data-format]")) {
+      button.addEventListener("click", () => this.download.start({ sql: this.typedSql, format: button.dataset.format }));
+    }
   }
 
-  /** `q` in the address is a query to run. `stream` selects a stream and runs its first example. `refresh` repeats the query. */
+  get typedSql() { return this.editor.value.trim(); }
+
+  /** Whether the editor holds the user's own work, as opposed to nothing or an unchanged example. */
+  get hasOwnQuery() { return this.typedSql !== "" && this.typedSql !== this.exampleSql; }
+
+  /** `q` in the address is a query to run. `stream` selects a stream for the examples. `refresh` repeats the query. */
   enter({ query }) {
     this.stop();
     this.show(null);
     setStatus(byId("sql-status"), "Ctrl+Enter runs the query.");
-    this.stream = query.get("stream") ?? "";
-    this.listStreams();
-    this.directory.poller.start();
-    byId("sql-refresh").checked = query.has("refresh");
-    if (query.has("q")) { this.editor.value = query.get("q"); this.submit(); } else if (this.stream) this.loadExamples(this.stream);
+    if (!this.download.isRunning) setStatus(byId("sql-download-status"), "");
+    this.refresh.checked = query.has("refresh");
+    if (query.has("q")) {
+      this.editor.value = query.get("q");
+      this.submit();
+    }
+    this.loadExamples(query.get("stream") ?? "");
+    this.loadTables();
+    this.updateButtons();
   }
 
   leave() {
     this.stop();
-    this.directory.poller.stop();
+    this.download.cancel();
+    this.examplesGeneration += 1;
   }
 
-  /** Stops refreshing and closes the request, which ends the query in the broker. */
+  /** Stops the poller and closes the request, which ends the query in the broker. */
   stop() {
-    this.generation += 1;
     this.poller.stop();
     this.running?.abort();
     this.setRunning(null);
   }
 
+  stopRefreshing() {
+    this.refresh.checked = false;
+    this.poller.stop();
+    setText(byId("sql-status"), byId("sql-status").textContent.replace(RETRY_NOTE, ""));
+    if (this.sql) history.replaceState(null, "", queryHref(this.sql, false));
+  }
+
+  cancel() {
+    this.download.cancel();
+    if (!this.running) return;
+    this.stop();
+    this.stopRefreshing();
+    this.markResult("previous result", true);
+    setStatus(byId("sql-status"), "Cancelled.");
+  }
+
   setRunning(controller) {
     this.running = controller;
-    byId("sql-cancel").disabled = controller === null;
+    for (const id of ["sql-chart", "sql-result"]) setAttribute(byId(id), "aria-busy", controller !== null);
+    this.updateButtons();
+  }
+
+  updateButtons() {
+    byId("sql-cancel").disabled = !this.running && !this.download.isRunning;
+    for (const button of byId("sql-actions").children) button.disabled = !this.typedSql;
+  }
+
+  loadTables() {
+    const denial = session.denialReason("data.read");
+    if (denial) this.tables.clear(denial);
+    else this.tables.load();
   }
 
   listStreams() {
-    const names = (this.directory.listed ?? []).filter(({ name, state }) => name && state !== "live_only" && session.can("data.read", name)).map(({ name }) => name);
-    const select = byId("sql-stream");
-    if (["", ...names].join("\n") !== [...select.options].map(({ value }) => value).join("\n")) {
-      select.replaceChildren(el("option", { value: "", text: "select…" }), ...names.map((name) => el("option", { value: name, text: name })));
-    }
-    select.value = names.includes(this.stream) ? this.stream : "";
+    const { names } = this.tables;
+    setOptions(byId("sql-stream"), [["", "select…"], ...names.map((name) => [name, name])]);
+    byId("sql-stream").value = names.includes(this.stream) ? this.stream : "";
   }
 
+  setExamples(examples) {
+    this.examples = examples;
+    byId("sql-example").replaceChildren(el("option", { value: "", text: "select…" }), ...examples.map(({ label }, value) => el("option", { value, text: label })));
+    byId("sql-example").disabled = !examples.length;
+  }
+
+  /** Offers the examples of a stream, and runs the first unless that would replace the user's own query. */
   async loadExamples(name) {
-    this.stop();
     this.stream = name;
-    const { generation } = this;
-    const response = name && await session.request("GET", `${streamApiPath(name)}/entries?last=1`);
-    if (generation !== this.generation) return;
-    this.examples = name ? exampleQueries(name, response.body?.entries?.[0]?.entry) : [];
-    byId("sql-example").replaceChildren(...this.examples.map(([text], value) => el("option", { value, text })));
-    byId("sql-example").disabled = !name;
-    if (name) this.runExample(0);
+    this.setExamples([]);
+    const generation = (this.examplesGeneration += 1);
+    if (!name) return;
+    const { columns: [columns, quoteColumns] } = await this.tables.columnsOf([name, "quotes"]);
+    if (generation !== this.examplesGeneration) return;
+    this.setExamples(exampleQueries({ name, columns }, { name: "quotes", columns: quoteColumns }));
+    if (!this.hasOwnQuery) this.runExample(0);
   }
 
   runExample(index) {
-    this.editor.value = this.examples[index][1];
+    const { sql } = this.examples[index];
+    if (this.hasOwnQuery) {
+      const focused = document.activeElement;
+      this.editor.select();
+      this.type(sql);
+      focused.focus();
+      showToast("The example replaced your query. Ctrl+Z in the editor restores it.");
+    } else {
+      this.editor.value = sql;
+    }
+    this.exampleSql = sql;
+    byId("sql-example").value = index;
     this.submit();
   }
 
+  insertName(name) {
+    const followsWord = /[\w"]$/.test(this.editor.value.slice(0, this.editor.selectionStart));
+    this.type(`${followsWord ? " " : ""}${sqlName(name)}`);
+  }
+
+  /** Replaces the editor's selection. Only `execCommand` does so in a way that the user can undo. */
+  type(text) {
+    this.editor.focus();
+    if (!document.execCommand("insertText", false, text)) this.editor.setRangeText(text, this.editor.selectionStart, this.editor.selectionEnd, "end");
+    this.updateButtons();
+  }
+
+  async copyLink() {
+    const link = new URL(queryHref(this.typedSql, this.refresh.checked), location.href).href;
+    setText(byId("sql-link"), link);
+    showToast(await copyText(link, byId("sql-link")) ? "Link copied." : "The clipboard is unavailable. Run the query and copy the page's address.");
+  }
+
   submit() {
+    if (!this.typedSql) return;
     this.stop();
-    this.sql = this.editor.value.trim();
-    if (!this.sql) return;
-    const refreshes = byId("sql-refresh").checked;
-    history.replaceState(null, "", `#/sql?${new URLSearchParams({ q: this.sql })}${refreshes ? "&refresh" : ""}`);
+    this.sql = this.typedSql;
+    if (this.hasOwnQuery) byId("sql-example").value = "";
+    history.replaceState(null, "", queryHref(this.sql, this.refresh.checked));
     setStatus(byId("sql-status"), "Running…");
-    if (refreshes) this.poller.start();
+    if (this.refresh.checked) this.poller.start();
     else this.run();
+    this.markResult("previous result", true);
   }
 
   async run() {
     const controller = new AbortController(), started = performance.now();
     this.setRunning(controller);
-    const response = await session.request("POST", QUERY_PATH, {
-      headers: { "Content-Type": "application/json" }, body: JSON.stringify({ sql: this.sql, format: "json" }),
-      exact: true, timeoutMs: QUERY_TIMEOUT_MS, maxChars: MAX_RESULT_CHARS, controller,
-    });
+    // A refresh does not dim the result, which would make it flicker.
+    this.markResult("refreshing…", false);
+    const { result = null, error } = await this.client.rows(this.sql, controller);
     if (controller !== this.running) return;
+    const elapsedMs = performance.now() - started;
     this.setRunning(null);
-    const result = response.status === 200 && !response.body?.error ? response.body : null;
     this.show(result);
-    if (result) {
-      const shown = result.rows.length > MAX_TABLE_ROWS ? `; the table shows the first ${formatCount(MAX_TABLE_ROWS)}` : "";
-      setStatus(byId("sql-status"), `${pluralize(result.rows.length, "row")} in ${formatMicros(1000 * (performance.now() - started))}${shown}`, "good");
-      return;
+    if (result) setStatus(byId("sql-status"), resultSummary(result, elapsedMs), result.isTruncated ? "warn" : "good");
+    else setStatus(byId("sql-status"), this.refresh.checked ? error + RETRY_NOTE : error, "bad");
+  }
+
+  /** Labels the chart and the table with `text`, and dims them if they are `outdated`. */
+  markResult(text, outdated) {
+    for (const id of ["sql-chart", "sql-result"]) {
+      byId(id).classList.toggle("outdated", outdated);
+      setNotice(byId(`${id}-mark`), text, outdated && "warn");
     }
-    this.poller.stop();
-    const problem = response.tooLarge ? "The result is too large for the console. Add a LIMIT, or use the query command."
-      : response.status === 0 ? "The query failed before its result was complete, or the broker is unreachable." : errorText(response);
-    setStatus(byId("sql-status"), problem, "bad");
   }
 
   /** Displays a result, or hides the previous one for null. */
   show(result) {
-    this.result = result;
-    this.choices = result?.rows.length ? chartChoices(result) : [];
+    this.markResult("", false);
     byId("sql-result").hidden = result === null;
-    byId("sql-chart").hidden = this.choices.length === 0;
+    this.chart.show(result, this.sql === this.shownSql);
     if (result === null) return;
-    const alignment = result.columns.map(({ type }) => (isNumericType(type) ? "n" : ""));
-    const head = result.columns.map(({ name, type }, index) => el("th", { scope: "col", class: alignment[index], title: type, text: name }));
-    const rows = result.rows.slice(0, MAX_TABLE_ROWS).map((row) => el("tr", {}, ...row.map((value, index) =>
-      el("td", { class: value === null ? `key ${alignment[index]}` : alignment[index], text: formatCell(value) }))));
-    if (!rows.length) rows.push(el("tr", {}, el("td", { class: "empty", colspan: head.length, text: "No rows." })));
-    byId("sql-table").replaceChildren(el("thead", {}, el("tr", {}, ...head)), el("tbody", {}, ...rows));
-    const select = byId("sql-series"), names = this.choices.map(({ name }) => name);
-    if (names.join("\n") !== [...select.options].map(({ text }) => text).join("\n")) select.replaceChildren(...names.map((text) => el("option", { text })));
-    if (names.length) this.drawChart();
-  }
-
-  drawChart() {
-    this.chart.show(this.result, this.choices[byId("sql-series").selectedIndex]);
+    this.shownSql = this.sql;
+    renderResultTable(byId("sql-table"), result);
   }
 }
