@@ -332,8 +332,11 @@ impl RunningBroker {
     fn start_postgres(&mut self, socket: Option<(SocketAddr, TcpListener)>) -> Result<(), BrokerError> {
         let Some((address, listener)) = socket else { return Ok(()) };
         let plan = self.plan.clone();
-        let started = PostgresServer::start(listener, self.http.clone(), move || enter_background(&plan, BackgroundNiceLevel::Lowest));
-        self.postgres = Some(started.map_err(|source| BrokerError::PostgresAddress(ListenError::Io { address, source }))?);
+        let started = PostgresServer::start(listener, self.http.clone(), move || {
+            enter_background(&plan, BackgroundNiceLevel::Lowest)
+        });
+        self.postgres =
+            Some(started.map_err(|source| BrokerError::PostgresAddress(ListenError::Io { address, source }))?);
         Ok(())
     }
 

@@ -21,7 +21,12 @@ const TRADES_WITH_QUOTES: &str = "
   ORDER BY t.time DESC LIMIT 5";
 
 /// Renders the banner for a broker that listens on `address`.
-pub(crate) fn banner(options: &DemoOptions, address: SocketAddr, postgres: Option<SocketAddr>, root: &DemoDataRoot) -> String {
+pub(crate) fn banner(
+    options: &DemoOptions,
+    address: SocketAddr,
+    postgres: Option<SocketAddr>,
+    root: &DemoDataRoot,
+) -> String {
     let at = reachable(address);
     let rate = options.rate_rows_per_s;
     let kept = if root.is_temporary() { "removed on exit" } else { "kept" };
@@ -37,7 +42,11 @@ pub(crate) fn banner(options: &DemoOptions, address: SocketAddr, postgres: Optio
     );
     let duckdb = format!("python3 - <<'END'    # pip install duckdb\nimport duckdb\nprint(duckdb.sql(\"{sql}\"))\nEND");
     let psql = postgres.map(reachable).map(|at| {
-        format!("Each trade with the quote at its time:\n\npsql -h {} -p {} -c \"{TRADES_WITH_QUOTES}\"\n\n  ", at.ip(), at.port())
+        format!(
+            "Each trade with the quote at its time:\n\npsql -h {} -p {} -c \"{TRADES_WITH_QUOTES}\"\n\n  ",
+            at.ip(),
+            at.port()
+        )
     });
     let psql = psql.unwrap_or_default();
     let program = program();
@@ -97,7 +106,12 @@ mod tests {
     #[test]
     fn banner_shows_reachable_addresses() {
         let root = DemoDataRoot::new(None).expect("a directory");
-        let text = banner(&DemoOptions::default(), SocketAddr::from(([0, 0, 0, 0], 8_765)), Some(([0, 0, 0, 0], 8_432).into()), &root);
+        let text = banner(
+            &DemoOptions::default(),
+            SocketAddr::from(([0, 0, 0, 0], 8_765)),
+            Some(([0, 0, 0, 0], 8_432).into()),
+            &root,
+        );
         assert!(!text.contains("0.0.0.0"));
         for line in [
             "Console   http://127.0.0.1:8765/",

@@ -116,7 +116,8 @@ impl SimulatedInstrument {
         let amount = self.amount(random);
         let tick = self.instrument.tick();
         let half_spread = self.path.half_spread(tick);
-        let [bid, ask] = [-half_spread, half_spread].map(|distance| self.instrument.to_tick(self.path.price() + distance));
+        let [bid, ask] =
+            [-half_spread, half_spread].map(|distance| self.instrument.to_tick(self.path.price() + distance));
         self.path.apply_impact(f64::from(self.last_side), amount / self.instrument.median_amount);
         SimulatedTrade {
             event_us,
@@ -154,7 +155,12 @@ impl DemoRowGenerator for DemoMarketSimulator {
         let _ = write!(
             out,
             r#"{{"time":"{}","symbol":"{}","venue":"{}","price":"{:.5}","amount":"{:.4}","side":{}}}"#,
-            rfc3339(trade.event_us), trade.symbol, trade.venue, trade.price, trade.amount, trade.side
+            rfc3339(trade.event_us),
+            trade.symbol,
+            trade.venue,
+            trade.price,
+            trade.amount,
+            trade.side
         );
     }
 

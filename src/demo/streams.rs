@@ -42,7 +42,11 @@ pub(crate) fn config(options: &DemoOptions, root: PathBuf) -> BrokerConfig {
             publish_every: PUBLISH_EVERY,
             ..TableMaintenanceConfig::default()
         },
-        streams: vec![stream(TRADES, trades_schema(), true).with_key(&["symbol"]), stream(QUOTES, quotes_schema(), true).with_key(&["symbol"]), stream(HOST, host_schema(), false)],
+        streams: vec![
+            stream(TRADES, trades_schema(), true).with_key(&["symbol"]),
+            stream(QUOTES, quotes_schema(), true).with_key(&["symbol"]),
+            stream(HOST, host_schema(), false),
+        ],
         ..BrokerConfig::default()
     }
 }

@@ -93,7 +93,11 @@ pub(crate) fn ensure_chromium(job: &SubprocessJob) -> Result {
 /// Installs a JDK and pgJDBC if they are missing.
 pub(crate) fn ensure_jdbc(job: &SubprocessJob) -> Result {
     ensure_program(job, "javac", "default-jdk-headless")?;
-    if Path::new("/usr/share/java/postgresql.jar").is_file() { Ok(()) } else { install_package(job, "libpostgresql-jdbc-java") }
+    if Path::new("/usr/share/java/postgresql.jar").is_file() {
+        Ok(())
+    } else {
+        install_package(job, "libpostgresql-jdbc-java")
+    }
 }
 
 /// Installs a Debian package. Returns [`TaskError::Skipped`] unless we are root on a system with apt.

@@ -53,7 +53,9 @@ pub use admin::{ADMIN_SOCKET_FILE, AdminSocketPath, NodeAdmin};
 pub use axum;
 pub use http::{
     Authorization, HostAuthorization, HostHttpSettings, HttpConnectionRejectedError, HttpLimits, HttpServerError,
-    HttpServerHandle, HttpSettings, HttpUpgradeRequest, ProbeFailure, RequestDemand, RequestRouter, Route, RoutedRequest, UpgradeCallback, Upstream,
-    UpstreamTrust, is_reserved_path, start_http_server,
+    HttpServerHandle, HttpSettings, HttpUpgradeRequest, ProbeFailure, RequestDemand, RequestRouter, Route,
+    RoutedRequest, UpgradeCallback, Upstream, UpstreamTrust, is_reserved_path, start_http_server,
 };
-pub use query::{SqlCaller, SqlError, SqlErrorKind, SqlOutput, SqlRequest, SqlService, SqlServiceStats, SqlSession, StreamReadCheck};
+pub use query::{
+    SqlCaller, SqlError, SqlErrorKind, SqlOutput, SqlRequest, SqlService, SqlServiceStats, SqlSession, StreamReadCheck,
+};

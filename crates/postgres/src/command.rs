@@ -13,17 +13,33 @@ const WRITES: &[&str] = &[
 pub(crate) enum Command {
     Empty,
     Query(String),
-    Copy { query: String, format: CopyFormat },
-    Declare { cursor: String, query: String, is_binary: bool, is_held: bool },
+    Copy {
+        query: String,
+        format: CopyFormat,
+    },
+    Declare {
+        cursor: String,
+        query: String,
+        is_binary: bool,
+        is_held: bool,
+    },
     /// `rows` is `None` for all. `MOVE` discards the rows.
-    Fetch { cursor: String, rows: Option<u64>, discards: bool },
+    Fetch {
+        cursor: String,
+        rows: Option<u64>,
+        discards: bool,
+    },
     /// `None` stands for all, as in the following commands.
     Close(Option<String>),
     Deallocate(Option<String>),
     Reset(Option<String>),
     Show(Option<String>),
     DiscardAll,
-    Set { name: String, value: String, is_local: bool },
+    Set {
+        name: String,
+        value: String,
+        is_local: bool,
+    },
     Begin,
     Commit,
     Rollback,
@@ -98,7 +114,10 @@ fn check_transaction_modes(words: &mut Words<'_>) -> Result<()> {
     let harmless = ["isolation level read committed", "isolation level read uncommitted", "read only", "read write"];
     while words.take_any(&harmless) || words.take_any(&["not deferrable", "deferrable", ","]) {}
     if words.take("isolation") {
-        return Err(PgError::new(NOT_SUPPORTED, "only READ COMMITTED is supported: each statement has its own snapshot"));
+        return Err(PgError::new(
+            NOT_SUPPORTED,
+            "only READ COMMITTED is supported: each statement has its own snapshot",
+        ));
     }
     Ok(())
 }

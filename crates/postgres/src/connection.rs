@@ -46,7 +46,10 @@ impl Connection {
                 return Ok(message);
             }
             if self.input.len() > MAX_MESSAGE_BYTES {
-                return Err(PgError::fatal(LIMIT_EXCEEDED, format!("a message has more than {MAX_MESSAGE_BYTES} bytes")));
+                return Err(PgError::fatal(
+                    LIMIT_EXCEEDED,
+                    format!("a message has more than {MAX_MESSAGE_BYTES} bytes"),
+                ));
             }
             self.read().await?;
         }

@@ -46,10 +46,17 @@ impl CopyFormat {
                 "text" => kind = CopyKind::Text,
                 "csv" => kind = CopyKind::Csv,
                 "binary" => kind = CopyKind::Binary,
-                "header" => has_header = words.take_any(&["true", "on", "1"]) || !words.take_any(&["false", "off", "0"]),
+                "header" => {
+                    has_header = words.take_any(&["true", "on", "1"]) || !words.take_any(&["false", "off", "0"])
+                }
                 "delimiter" => match words.value()?.as_bytes() {
                     [byte] if !byte.is_ascii_alphanumeric() && !b"\r\n\\\".".contains(byte) => delimiter = Some(*byte),
-                    _ => return Err(PgError::new(INVALID_VALUE, "the delimiter of COPY must be one separating character")),
+                    _ => {
+                        return Err(PgError::new(
+                            INVALID_VALUE,
+                            "the delimiter of COPY must be one separating character",
+                        ));
+                    }
                 },
                 "null" => null = Some(words.value()?),
                 _ => return Err(PgError::new(NOT_SUPPORTED, "COPY takes only FORMAT, HEADER, DELIMITER and NULL")),
@@ -57,7 +64,12 @@ impl CopyFormat {
         }
         let is_csv = kind == CopyKind::Csv;
         let delimiter = delimiter.unwrap_or(if is_csv { b',' } else { b'\t' });
-        Ok(Self { kind, has_header, delimiter, null: null.unwrap_or_else(|| if is_csv { "" } else { "\\N" }.to_owned()) })
+        Ok(Self {
+            kind,
+            has_header,
+            delimiter,
+            null: null.unwrap_or_else(|| if is_csv { "" } else { "\\N" }.to_owned()),
+        })
     }
 
     pub(crate) fn is_binary(&self) -> bool {
@@ -91,7 +103,9 @@ impl CopyFormat {
     pub(crate) fn write_end(&self, columns: &Fields, is_empty: bool, out: &mut Vec<u8>) {
         if self.is_binary() {
             out.push(COPY_DATA);
-            with_length(out, 4, |out| out.extend([if is_empty { BINARY_HEADER } else { &[] }, BINARY_TRAILER].concat()));
+            with_length(out, 4, |out| {
+                out.extend([if is_empty { BINARY_HEADER } else { &[] }, BINARY_TRAILER].concat())
+            });
         } else if is_empty {
             self.write_header(columns, out);
         }

@@ -52,7 +52,12 @@ enum RowSink<'a> {
 }
 
 impl Executor {
-    pub(crate) fn new(connection: Connection, client: SqlSession, settings: SessionSettings, registration: Registration) -> Self {
+    pub(crate) fn new(
+        connection: Connection,
+        client: SqlSession,
+        settings: SessionSettings,
+        registration: Registration,
+    ) -> Self {
         Self {
             connection,
             settings,
@@ -89,16 +94,23 @@ impl Executor {
 
     pub(crate) fn add_portal(&mut self, name: String, portal: Portal) -> Result<()> {
         if self.portals.len() >= MAX_PORTALS && !name.is_empty() {
-            return Err(PgError::new(LIMIT_EXCEEDED, format!("the session has {MAX_PORTALS} open cursors; close some")));
+            return Err(PgError::new(
+                LIMIT_EXCEEDED,
+                format!("the session has {MAX_PORTALS} open cursors; close some"),
+            ));
         }
         self.portals.insert(name, portal);
         Ok(())
     }
 
     fn check_transaction(&self, command: &Command) -> Result<()> {
-        let recovers = matches!(command, Command::Commit | Command::Rollback | Command::RollbackToSavepoint | Command::Empty);
+        let recovers =
+            matches!(command, Command::Commit | Command::Rollback | Command::RollbackToSavepoint | Command::Empty);
         if self.transaction == TransactionStatus::Error && !recovers {
-            return Err(PgError::new(FAILED_TRANSACTION, "the transaction has failed; commands are ignored until ROLLBACK"));
+            return Err(PgError::new(
+                FAILED_TRANSACTION,
+                "the transaction has failed; commands are ignored until ROLLBACK",
+            ));
         }
         Ok(())
     }
@@ -126,7 +138,11 @@ impl Executor {
     }
 
     /// Returns the types of the parameters of a command and its columns, without running it.
-    pub(crate) async fn plan(&mut self, command: &Command, parameters: Vec<Value>) -> Result<(Vec<PgType>, Option<Fields>)> {
+    pub(crate) async fn plan(
+        &mut self,
+        command: &Command,
+        parameters: Vec<Value>,
+    ) -> Result<(Vec<PgType>, Option<Fields>)> {
         self.check_transaction(command)?;
         let query = match command {
             Command::Query(query) | Command::Copy { query, .. } | Command::Declare { query, .. } => query,
@@ -218,7 +234,11 @@ impl Executor {
             }
             (Command::Declare { cursor, query, is_binary, is_held }, None) => {
                 let formats = if is_binary { Formats::all_binary() } else { Formats::default() };
-                self.declare(cursor, Portal { is_held, ..Portal::new(Command::Query(query), portal.parameters, formats) }).await?;
+                self.declare(
+                    cursor,
+                    Portal { is_held, ..Portal::new(Command::Query(query), portal.parameters, formats) },
+                )
+                .await?;
                 "DECLARE CURSOR".to_owned()
             }
             (command, None) => self.apply(command)?.to_owned(),
@@ -263,7 +283,9 @@ impl Executor {
                 self.settings.reset(name.as_deref());
                 "RESET"
             }
-            Command::Close(Some(name)) => self.portals.remove(&name).map(|_| "CLOSE CURSOR").ok_or_else(|| unknown_portal(&name))?,
+            Command::Close(Some(name)) => {
+                self.portals.remove(&name).map(|_| "CLOSE CURSOR").ok_or_else(|| unknown_portal(&name))?
+            }
             Command::Close(None) => {
                 self.portals.clear();
                 "CLOSE CURSOR ALL"
@@ -281,7 +303,8 @@ impl Executor {
 
     async fn copy(&mut self, rows: &mut Rows, format: &CopyFormat) -> Result<u64> {
         let code = format.is_binary();
-        let response = CopyOutResponse::new(code.into(), rows.columns.len() as i16, vec![code.into(); rows.columns.len()]);
+        let response =
+            CopyOutResponse::new(code.into(), rows.columns.len() as i16, vec![code.into(); rows.columns.len()]);
         self.connection.send(&Reply::CopyOutResponse(response))?;
         let count = self.send_rows(rows, None, RowSink::Copy(format)).await?;
         format.write_end(&rows.columns, count == 0, &mut self.connection.output);
@@ -297,7 +320,9 @@ impl Executor {
         {
             let output = &mut self.connection.output;
             match sink {
-                RowSink::DataRows(formats) => write_binary_rows(DATA_ROW, &[], &mut formats.encoders(&batch)?, batch.num_rows(), output),
+                RowSink::DataRows(formats) => {
+                    write_binary_rows(DATA_ROW, &[], &mut formats.encoders(&batch)?, batch.num_rows(), output)
+                }
                 RowSink::Copy(format) => format.write_rows(&batch, count == 0, output)?,
                 RowSink::Discard => {}
             }

@@ -107,7 +107,9 @@ async fn authenticate(
         connection.send(&PgWireBackendMessage::NegotiateProtocolVersion(version))?;
     }
     let certificates = shared.http.certificates();
-    if certificates.is_some_and(|it| it.requires_client_certificate()) && transport != Transport::TlsWithClientCertificate {
+    if certificates.is_some_and(|it| it.requires_client_certificate())
+        && transport != Transport::TlsWithClientCertificate
+    {
         return Err(refused("a client certificate is required"));
     }
     let user = startup.parameters.get("user").map_or("", String::as_str);

@@ -17,7 +17,11 @@ pub(crate) fn typed(data_type: Option<PgType>, value: Value) -> Value {
 
 /// # Errors
 /// The reason why `bytes` are not a value of the type.
-pub(crate) fn decode_parameter(bytes: Option<&[u8]>, data_type: Option<PgType>, is_binary: bool) -> Result<Value, String> {
+pub(crate) fn decode_parameter(
+    bytes: Option<&[u8]>,
+    data_type: Option<PgType>,
+    is_binary: bool,
+) -> Result<Value, String> {
     let Some(bytes) = bytes else { return Ok(typed(data_type, Value::Null)) };
     let PgType { scalar, is_array } = data_type.unwrap_or(PgScalar::Text.into());
     let value = match (is_binary, is_array) {
@@ -26,7 +30,8 @@ pub(crate) fn decode_parameter(bytes: Option<&[u8]>, data_type: Option<PgType>, 
         (false, true) => str::from_utf8(bytes).ok().and_then(parse_array),
         (false, false) => str::from_utf8(bytes).ok().map(Value::from),
     };
-    let invalid = || format!("not a valid {}; arrays have one dimension, and text is UTF-8", PgType { scalar, is_array }.name());
+    let invalid =
+        || format!("not a valid {}; arrays have one dimension, and text is UTF-8", PgType { scalar, is_array }.name());
     Ok(typed(data_type, value.ok_or_else(invalid)?))
 }
 
@@ -46,14 +51,17 @@ fn read_scalar(bytes: &[u8], scalar: PgScalar) -> Option<String> {
         PgScalar::Bytea => return Some(format!("\\x{}", HEXLOWER.encode(bytes))),
         PgScalar::Interval => {
             let mut rest = bytes;
-            let (microseconds, days, months) = (rest.try_get_i64().ok()?, rest.try_get_i32().ok()?, rest.try_get_i32().ok()?);
+            let (microseconds, days, months) =
+                (rest.try_get_i64().ok()?, rest.try_get_i32().ok()?, rest.try_get_i32().ok()?);
             return Some(format!("{months} months {days} days {microseconds} microseconds"));
         }
         PgScalar::Text => text.extend_from_slice(bytes),
         PgScalar::Jsonb => text.extend_from_slice(bytes.strip_prefix(&[1])?),
         PgScalar::Date => write_date(int()?.saturating_add(EPOCH_DAYS), &mut text),
         PgScalar::Time => write_time(long()?.try_into().ok()?, &mut text),
-        PgScalar::Timestamp | PgScalar::Timestamptz => write_timestamp(long()?.saturating_add(EPOCH_US), false, &mut text),
+        PgScalar::Timestamp | PgScalar::Timestamptz => {
+            write_timestamp(long()?.saturating_add(EPOCH_US), false, &mut text)
+        }
     }
     String::from_utf8(text).ok()
 }

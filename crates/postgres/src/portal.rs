@@ -48,7 +48,15 @@ impl Formats {
         let fields = columns.iter().enumerate().map(|(index, column)| {
             let data_type = PgType::of(column.data_type());
             let (name, modifier) = (column.name().replace('\0', " "), PgType::modifier(column.data_type()));
-            FieldDescription::new(name, 0, 0, data_type.oid(), data_type.length(), modifier, self.is_binary(index).into())
+            FieldDescription::new(
+                name,
+                0,
+                0,
+                data_type.oid(),
+                data_type.length(),
+                modifier,
+                self.is_binary(index).into(),
+            )
         });
         Ok(PgWireBackendMessage::RowDescription(RowDescription::new(fields.collect())))
     }
@@ -93,7 +101,13 @@ impl Rows {
     }
 
     fn new(chunks: Option<BoxStream<'static, Result<Bytes, SqlError>>>) -> Self {
-        Self { columns: Fields::empty(), chunks, decoder: StreamDecoder::new(), undecoded: Buffer::default(), unread: None }
+        Self {
+            columns: Fields::empty(),
+            chunks,
+            decoder: StreamDecoder::new(),
+            undecoded: Buffer::default(),
+            unread: None,
+        }
     }
 
     /// Starts a query, and waits for its first rows.

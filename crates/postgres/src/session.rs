@@ -57,8 +57,17 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(crate) fn new(connection: Connection, client: SqlSession, settings: SessionSettings, registration: Registration) -> Self {
-        Self { executor: Executor::new(connection, client, settings, registration), statements: HashMap::new(), is_skipping: false }
+    pub(crate) fn new(
+        connection: Connection,
+        client: SqlSession,
+        settings: SessionSettings,
+        registration: Registration,
+    ) -> Self {
+        Self {
+            executor: Executor::new(connection, client, settings, registration),
+            statements: HashMap::new(),
+            is_skipping: false,
+        }
     }
 
     pub(crate) async fn run(mut self) {
@@ -177,7 +186,9 @@ impl Session {
 
     async fn execute(&mut self, portal: &str, max_rows: Option<u64>) -> Result<()> {
         match self.executor.portal(portal)?.command.clone() {
-            Command::Deallocate(Some(name)) => self.statement(&name).map(drop).map(|()| drop(self.statements.remove(&name)))?,
+            Command::Deallocate(Some(name)) => {
+                self.statement(&name).map(drop).map(|()| drop(self.statements.remove(&name)))?
+            }
             Command::Deallocate(None) | Command::DiscardAll => self.statements.clear(),
             _ => {}
         }
@@ -239,7 +250,8 @@ impl Session {
     async fn describe_statement(&mut self, name: &str) -> Result<()> {
         let columns = self.infer_types(name).await?;
         let statement = self.statement(name)?;
-        statement.columns = columns.as_ref().map(|columns| columns.iter().map(|it| PgType::of(it.data_type())).collect());
+        statement.columns =
+            columns.as_ref().map(|columns| columns.iter().map(|it| PgType::of(it.data_type())).collect());
         let oids = statement.parameters.iter().enumerate().map(|(index, parameter)| {
             let declared = statement.declared_oids.get(index).filter(|oid| !UNSPECIFIED_OIDS.contains(oid));
             declared.copied().or(parameter.map(PgType::oid)).unwrap_or(UNSPECIFIED_OIDS[1])

@@ -29,8 +29,10 @@ impl SessionSettings {
     pub(crate) fn new(parameters: &BTreeMap<String, String>) -> Result<Self> {
         let mut settings = Self::default();
         let options = parameters.get("options").map_or("", String::as_str).split_whitespace();
-        let options = options.filter_map(|option| option.trim_start_matches("-c").trim_start_matches("--").split_once('='));
-        let plain = parameters.iter().filter(|(name, _)| matches!(name.as_str(), "application_name" | "statement_timeout"));
+        let options =
+            options.filter_map(|option| option.trim_start_matches("-c").trim_start_matches("--").split_once('='));
+        let plain =
+            parameters.iter().filter(|(name, _)| matches!(name.as_str(), "application_name" | "statement_timeout"));
         for (name, value) in options.chain(plain.map(|(name, value)| (name.as_str(), value.as_str()))) {
             settings.set(name, value, false)?;
         }
@@ -49,10 +51,15 @@ impl SessionSettings {
             "client_encoding" => matches!(wanted.as_str(), "utf8" | "utf-8" | "unicode"),
             "datestyle" => wanted.starts_with("iso"),
             "search_path" => wanted.contains("public"),
-            "bytea_output" | "intervalstyle" | "standard_conforming_strings" | "transaction_isolation"
-            | "default_transaction_isolation" | "server_version" | "server_encoding" | "is_superuser" | "role" => {
-                setting(&name).is_some_and(|(_, fixed)| fixed == wanted)
-            }
+            "bytea_output"
+            | "intervalstyle"
+            | "standard_conforming_strings"
+            | "transaction_isolation"
+            | "default_transaction_isolation"
+            | "server_version"
+            | "server_encoding"
+            | "is_superuser"
+            | "role" => setting(&name).is_some_and(|(_, fixed)| fixed == wanted),
             _ => return self.store(name, value, is_local),
         };
         if is_current { Ok(()) } else { Err(PgError::new(NOT_SUPPORTED, format!("{name} cannot be set to {value:?}"))) }
@@ -63,8 +70,13 @@ impl SessionSettings {
             return Err(PgError::new(INVALID_VALUE, format!("{value:?} is not a duration such as '30s'")));
         }
         let others = self.values.iter().filter(|(known, _)| **known != name);
-        if others.map(|(name, value)| name.len() + value.len()).sum::<usize>() + name.len() + value.len() > MAX_SETTINGS_BYTES {
-            return Err(PgError::new(LIMIT_EXCEEDED, format!("the settings have more than {MAX_SETTINGS_BYTES} bytes")));
+        if others.map(|(name, value)| name.len() + value.len()).sum::<usize>() + name.len() + value.len()
+            > MAX_SETTINGS_BYTES
+        {
+            return Err(PgError::new(
+                LIMIT_EXCEEDED,
+                format!("the settings have more than {MAX_SETTINGS_BYTES} bytes"),
+            ));
         }
         if is_local {
             self.outside_transaction.get_or_insert_with(|| self.values.clone());
@@ -100,7 +112,9 @@ impl SessionSettings {
 
     /// Returns the name and value of each known parameter, and whether a client is notified of it.
     pub(crate) fn all(&self) -> impl Iterator<Item = (&str, &str, bool)> {
-        SETTINGS.iter().map(|(name, default, is_reported)| (*name, self.get(name).map_or(*default, |it| it.1), *is_reported))
+        SETTINGS
+            .iter()
+            .map(|(name, default, is_reported)| (*name, self.get(name).map_or(*default, |it| it.1), *is_reported))
     }
 
     pub(crate) fn statement_timeout(&self) -> Option<Duration> {

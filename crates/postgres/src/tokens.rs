@@ -108,7 +108,9 @@ impl<'a> Words<'a> {
         let value = match self.lexemes.last().map(|next| &next.token) {
             Some(Token::Word(word)) if word.quote_style.is_none() => word.value.to_ascii_lowercase(),
             Some(Token::Word(word)) => word.value.clone(),
-            Some(Token::SingleQuotedString(text) | Token::EscapedStringLiteral(text) | Token::Number(text, _)) => text.clone(),
+            Some(Token::SingleQuotedString(text) | Token::EscapedStringLiteral(text) | Token::Number(text, _)) => {
+                text.clone()
+            }
             _ => return Err(self.unexpected()),
         };
         self.lexemes.pop();

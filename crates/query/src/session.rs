@@ -97,7 +97,9 @@ impl SessionTemplate {
         let count = parsed.parameter_count();
         let given = request.parameters.len();
         if given != count && !(request.describes && given < count) {
-            return Err(QueryError::Invalid(format!("the statement has {count} parameters, and {given} values were given")));
+            return Err(QueryError::Invalid(format!(
+                "the statement has {count} parameters, and {given} values were given"
+            )));
         }
         let is_optimized = parsed.is_optimized();
         let mut state = self.query_state(is_optimized, control);
@@ -193,7 +195,8 @@ fn describe_result(
         LogicalPlan::Explain(_) => plan,
         _ => state.analyzer().execute_and_check(plan, state.config_options(), |_, _| {})?,
     };
-    let parameters = (1..).zip(parameters).map(|(number, it)| Arc::new(Field::new(format!("${number}"), it.arrow(), true)));
+    let parameters =
+        (1..).zip(parameters).map(|(number, it)| Arc::new(Field::new(format!("${number}"), it.arrow(), true)));
     let fields: Fields = parameters.chain(analyzed.schema().fields().iter().cloned()).collect();
     Ok(Box::pin(EmptyRecordBatchStream::new(Arc::new(Schema::new(fields)))))
 }

@@ -28,7 +28,10 @@ pub(crate) struct QueryTables {
 }
 
 /// Returns the sorted names of the streams that the caller may read.
-pub(crate) async fn readable_streams(source: &dyn StreamSource, request: &QueryRequest) -> Result<Vec<String>, QueryError> {
+pub(crate) async fn readable_streams(
+    source: &dyn StreamSource,
+    request: &QueryRequest,
+) -> Result<Vec<String>, QueryError> {
     let mut names = Vec::new();
     for stream in source.stream_names().await? {
         if (request.may_read)(&stream) && source.has_table(&stream).await? {

@@ -277,10 +277,15 @@ impl BrokerHandle {
     ///
     /// # Errors
     /// As for [`Self::query`].
-    pub async fn query_with<T: DeserializeOwned>(&self, sql: &str, parameters: &[serde_json::Value]) -> Result<Vec<T>, StreamError> {
+    pub async fn query_with<T: DeserializeOwned>(
+        &self,
+        sql: &str,
+        parameters: &[serde_json::Value],
+    ) -> Result<Vec<T>, StreamError> {
         self.0.check_running()?;
         let format = Some("ndjson".to_owned());
-        let request = SqlRequest { sql: sql.to_owned(), parameters: parameters.to_vec(), format, ..SqlRequest::default() };
+        let request =
+            SqlRequest { sql: sql.to_owned(), parameters: parameters.to_vec(), format, ..SqlRequest::default() };
         let replication = self.0.replication.clone();
         let collect = |services: Arc<BrokerServices>| async move {
             if let Some(replication) = replication

@@ -197,7 +197,15 @@ fn engine_request(request: SqlRequest, accept: &str, caller: SqlCaller) -> Resul
     let as_of_ts_us = as_of.map(|time| time.resolve(now_us()));
     let defaults = QueryRequest::new(sql, format);
     let user = caller.name.unwrap_or_else(|| defaults.user.clone());
-    Ok(QueryRequest { parameters, describes: describe, user, as_of_offset, as_of_ts_us, may_read: caller.may_read, ..defaults })
+    Ok(QueryRequest {
+        parameters,
+        describes: describe,
+        user,
+        as_of_offset,
+        as_of_ts_us,
+        may_read: caller.may_read,
+        ..defaults
+    })
 }
 
 fn classify(error: QueryError) -> SqlError {

@@ -103,7 +103,8 @@ impl LeaderOutage {
         }
         self.0.pop_front().is_some_and(|then| {
             let is_leader_idle = now.transactions == then.transactions;
-            now.demand.forwarded > then.demand.forwarded || (is_leader_idle && now.demand.answered > then.demand.answered)
+            now.demand.forwarded > then.demand.forwarded
+                || (is_leader_idle && now.demand.answered > then.demand.answered)
         })
     }
 }

@@ -279,8 +279,12 @@ impl ReplicationState {
 
     /// Records the node that leads, and closes the connections that were forwarded before.
     pub(super) fn set_leader(&self, node: Option<&NodeIdentity>) {
-        self.lock().leader =
-            node.map(|node| RemoteLeader { failed_probes: 0, is_replaceable: false, node: node.clone(), term: watch::Sender::new(()) });
+        self.lock().leader = node.map(|node| RemoteLeader {
+            failed_probes: 0,
+            is_replaceable: false,
+            node: node.clone(),
+            term: watch::Sender::new(()),
+        });
         self.news.notify();
     }
 

@@ -76,7 +76,9 @@ pub(crate) fn run(args: DemoCommandArgs) -> CliResult {
     };
     args.cores.apply(&mut options.cores);
     let mut addresses = [options.listen].into_iter().chain(options.postgres_listen);
-    if !options.insecure && let Some(exposed) = addresses.find(|address| !address.ip().to_canonical().is_loopback()) {
+    if !options.insecure
+        && let Some(exposed) = addresses.find(|address| !address.ip().to_canonical().is_loopback())
+    {
         return Err(CliExitCode::Usage.report(&CliError::InsecureDemo(exposed)));
     }
     start_logging(log)?;
@@ -86,7 +88,11 @@ pub(crate) fn run(args: DemoCommandArgs) -> CliResult {
     let serve = |config: BrokerConfig, root: Arc<DemoDataRoot>, ready: Box<dyn FnOnce(DemoBrokerHandle) + Send>| {
         let broker = BrokerBuilder::from_config(config).dedicated_process(true).start_blocking()?;
         let runtime = broker.runtime().clone();
-        ready(DemoBrokerHandle { address: broker.address(), postgres_address: broker.postgres_address(), runtime: runtime.clone() });
+        ready(DemoBrokerHandle {
+            address: broker.address(),
+            postgres_address: broker.postgres_address(),
+            runtime: runtime.clone(),
+        });
         let shutdown = runtime.spawn(wait_for_shutdown(signals, root));
         while !shutdown.is_finished() && !broker.has_stopped() {
             std::thread::sleep(SHUTDOWN_POLL_INTERVAL);

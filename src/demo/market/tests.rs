@@ -125,7 +125,10 @@ fn a_row_is_json_in_the_order_of_the_columns() {
     assert_eq!(keys, ["time", "symbol", "venue", "price", "amount", "side"]);
     let text = |name: &str| value[name].as_str().expect("a string");
     assert_eq!(text("price").parse(), Ok(expected.price));
-    assert_eq!(chrono::DateTime::parse_from_rfc3339(text("time")).expect("a time").timestamp_micros(), expected.event_us);
+    assert_eq!(
+        chrono::DateTime::parse_from_rfc3339(text("time")).expect("a time").timestamp_micros(),
+        expected.event_us
+    );
 }
 
 #[test]

@@ -8,5 +8,7 @@ mod session;
 
 pub(crate) use endpoint::{QUERY_PATH, QueryEndpoint};
 pub(crate) use openapi::QueryRoutesOpenApiDoc;
-pub use service::{SqlCaller, SqlError, SqlErrorKind, SqlOutput, SqlRequest, SqlService, SqlServiceStats, StreamReadCheck};
+pub use service::{
+    SqlCaller, SqlError, SqlErrorKind, SqlOutput, SqlRequest, SqlService, SqlServiceStats, StreamReadCheck,
+};
 pub use session::SqlSession;

@@ -12,7 +12,10 @@ use crate::http::openapi::{AUTHENTICATION_ERRORS, error_responses};
 
 /// OpenAPI description of the SQL route.
 #[derive(OpenApi)]
-#[openapi(paths(query, query_by_url), components(schemas(super::endpoint::QueryError, QueryResultDoc, QueryResultFileDoc)))]
+#[openapi(
+    paths(query, query_by_url),
+    components(schemas(super::endpoint::QueryError, QueryResultDoc, QueryResultFileDoc))
+)]
 pub(crate) struct QueryRoutesOpenApiDoc;
 
 /// The result of a query in the `json` format. Timestamps are RFC 3339 strings, and decimals are strings.

@@ -35,7 +35,9 @@ fn from_url(query: &str) -> Result<SqlRequest, String> {
             "sql" => sql.replace(value).is_some(),
             "format" => request.format.replace(value).is_some(),
             "asOfTime" => request.as_of_time.replace(value).is_some(),
-            "asOfOffset" => request.as_of_offset.replace(value.parse().map_err(|_| "asOfOffset must be an integer")?).is_some(),
+            "asOfOffset" => {
+                request.as_of_offset.replace(value.parse().map_err(|_| "asOfOffset must be an integer")?).is_some()
+            }
             "param" => {
                 request.parameters.push(value.into());
                 false

@@ -197,7 +197,10 @@ pub(super) enum QueryTransportError {
     #[diagnostic(code(query_forbidden), help("use credentials with data.read on this stream"))]
     NoGrant,
     #[error("the broker or this client has too many connections")]
-    #[diagnostic(code(too_many_connections), help("Close a connection, or raise `max_connections` or the client's quota."))]
+    #[diagnostic(
+        code(too_many_connections),
+        help("Close a connection, or raise `max_connections` or the client's quota.")
+    )]
     TooManyConnections,
     #[error("the broker, or the leader of its group, is unavailable")]
     #[diagnostic(code(broker_unavailable), help("Retry the command."))]

@@ -88,7 +88,8 @@ impl SqlSession {
         // Dropping the set aborts its task.
         let mut task = JoinSet::new();
         task.spawn_on(async move { app.respond(request).await }, &self.runtime);
-        let response = task.join_next().await.and_then(Result::ok).ok_or_else(|| status_error(StatusCode::SERVICE_UNAVAILABLE))?;
+        let response =
+            task.join_next().await.and_then(Result::ok).ok_or_else(|| status_error(StatusCode::SERVICE_UNAVAILABLE))?;
         if !response.status().is_success() {
             return Err(read_error(response).await);
         }

@@ -326,8 +326,13 @@ impl Client {
     ///
     /// # Errors
     /// As for [`Self::query`].
-    pub async fn query_with<T: DeserializeOwned>(&self, sql: &str, parameters: &[serde_json::Value]) -> Result<Vec<T>, ApiError> {
-        let mut response = self.http().query(&json!({"sql": sql, "parameters": parameters, "format": "ndjson"})).await?;
+    pub async fn query_with<T: DeserializeOwned>(
+        &self,
+        sql: &str,
+        parameters: &[serde_json::Value],
+    ) -> Result<Vec<T>, ApiError> {
+        let mut response =
+            self.http().query(&json!({"sql": sql, "parameters": parameters, "format": "ndjson"})).await?;
         let mut output = Vec::new();
         loop {
             match response.next_event().await? {

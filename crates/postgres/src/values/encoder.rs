@@ -20,7 +20,8 @@ use super::time::{EPOCH_DAYS, EPOCH_US, Interval, write_date, write_time, write_
 
 static JSON_OPTIONS: LazyLock<EncoderOptions> = LazyLock::new(|| EncoderOptions::default().with_explicit_nulls(true));
 
-const STRICT: CastOptions<'static> = CastOptions { safe: false, format_options: arrow::util::display::FormatOptions::new() };
+const STRICT: CastOptions<'static> =
+    CastOptions { safe: false, format_options: arrow::util::display::FormatOptions::new() };
 
 type Encode<'a> = Box<dyn FnMut(usize, &mut Vec<u8>) + 'a>;
 
@@ -60,7 +61,13 @@ pub(crate) fn with_length(out: &mut Vec<u8>, extra_bytes: usize, write: impl FnO
 
 /// Appends a message of the type `kind` for each row, in the layout that `DataRow` and binary `COPY` share. The first
 /// message begins with `header`.
-pub(crate) fn write_binary_rows(kind: u8, mut header: &[u8], columns: &mut [ValueEncoder<'_>], rows: usize, out: &mut Vec<u8>) {
+pub(crate) fn write_binary_rows(
+    kind: u8,
+    mut header: &[u8],
+    columns: &mut [ValueEncoder<'_>],
+    rows: usize,
+    out: &mut Vec<u8>,
+) {
     for row in 0..rows {
         out.push(kind);
         with_length(out, 4, |out| {
@@ -73,7 +80,11 @@ pub(crate) fn write_binary_rows(kind: u8, mut header: &[u8], columns: &mut [Valu
     }
 }
 
-pub(crate) fn value_encoder<'a>(field: &'a FieldRef, array: &'a ArrayRef, is_binary: bool) -> Result<ValueEncoder<'a>, ArrowError> {
+pub(crate) fn value_encoder<'a>(
+    field: &'a FieldRef,
+    array: &'a ArrayRef,
+    is_binary: bool,
+) -> Result<ValueEncoder<'a>, ArrowError> {
     let data_type = PgType::of(array.data_type());
     let encode: Encode<'a> = match array.data_type() {
         DataType::List(item) if data_type.is_array => {
@@ -82,7 +93,11 @@ pub(crate) fn value_encoder<'a>(field: &'a FieldRef, array: &'a ArrayRef, is_bin
             let item_oid = PgType::from(data_type.scalar).oid();
             Box::new(move |row, out| {
                 let rows = lists.offsets()[row] as usize..lists.offsets()[row + 1] as usize;
-                if is_binary { write_array(&mut items, rows, item_oid, out) } else { write_array_text(&mut items, rows, out) }
+                if is_binary {
+                    write_array(&mut items, rows, item_oid, out)
+                } else {
+                    write_array_text(&mut items, rows, out)
+                }
             })
         }
         _ if data_type.scalar == PgScalar::Jsonb => {
@@ -109,13 +124,19 @@ fn primitive<T: ArrowPrimitiveType>(
 }
 
 /// Writes a time or a duration in microseconds, which are PostgreSQL's precision. Nanoseconds are rounded down.
-fn microseconds(array: &dyn Array, unit: TimeUnit, write: impl Fn(i64, &mut Vec<u8>) + 'static) -> Result<Encode<'static>, ArrowError> {
+fn microseconds(
+    array: &dyn Array,
+    unit: TimeUnit,
+    write: impl Fn(i64, &mut Vec<u8>) + 'static,
+) -> Result<Encode<'static>, ArrowError> {
     let factor = match unit {
         TimeUnit::Second => 1_000_000,
         TimeUnit::Millisecond => 1_000,
         TimeUnit::Microsecond => 1,
         TimeUnit::Nanosecond => {
-            return primitive::<Int64Type>(array, &DataType::Int64, move |time, out| write(time.div_euclid(1_000), out));
+            return primitive::<Int64Type>(array, &DataType::Int64, move |time, out| {
+                write(time.div_euclid(1_000), out)
+            });
         }
     };
     primitive::<Int64Type>(array, &DataType::Int64, move |time, out| write(time.saturating_mul(factor), out))
@@ -151,24 +172,31 @@ fn scalar_encoder(array: &ArrayRef, scalar: PgScalar, is_binary: bool) -> Result
                 DataType::Decimal128(..) => primitive::<Decimal128Type>(array, &decimal, move |value, out| {
                     write(itoa::Buffer::new().format(value), scale, out);
                 }),
-                _ => primitive::<Decimal256Type>(array, &decimal, move |value, out| write(&value.to_string(), scale, out)),
+                _ => primitive::<Decimal256Type>(array, &decimal, move |value, out| {
+                    write(&value.to_string(), scale, out)
+                }),
             }
         }
         (PgScalar::Date, _) => primitive::<Date32Type>(array, &standard, move |days, out| match is_binary {
             true => out.extend_from_slice(&days.saturating_sub(EPOCH_DAYS).to_be_bytes()),
             false => write_date(days, out),
         }),
-        (_, DataType::Time32(unit) | DataType::Time64(unit)) => microseconds(array, unit, move |time, out| match is_binary {
-            true => out.extend_from_slice(&time.to_be_bytes()),
-            false => write_time(time.unsigned_abs(), out),
-        }),
+        (_, DataType::Time32(unit) | DataType::Time64(unit)) => {
+            microseconds(array, unit, move |time, out| match is_binary {
+                true => out.extend_from_slice(&time.to_be_bytes()),
+                false => write_time(time.unsigned_abs(), out),
+            })
+        }
         (_, DataType::Timestamp(unit, zone)) => microseconds(array, unit, move |time, out| match is_binary {
             true => out.extend_from_slice(&time.saturating_sub(EPOCH_US).to_be_bytes()),
             false => write_timestamp(time, zone.is_some(), out),
         }),
-        (_, DataType::Duration(unit)) => microseconds(array, unit, move |span, out| Interval::of_duration(span).write(is_binary, out)),
+        (_, DataType::Duration(unit)) => {
+            microseconds(array, unit, move |span, out| Interval::of_duration(span).write(is_binary, out))
+        }
         (PgScalar::Interval, _) => primitive::<IntervalMonthDayNanoType>(array, &standard, move |span, out| {
-            Interval { months: span.months, days: span.days, microseconds: span.nanoseconds / 1_000 }.write(is_binary, out);
+            Interval { months: span.months, days: span.days, microseconds: span.nanoseconds / 1_000 }
+                .write(is_binary, out);
         }),
         (PgScalar::Bytea, _) => {
             let values = cast_with_options(array, &DataType::LargeBinary, &STRICT)?.as_binary::<i64>().clone();
@@ -214,7 +242,8 @@ fn write_array_text(items: &mut ValueEncoder<'_>, rows: std::ops::Range<usize>, 
         text.clear();
         items.encode(row, &mut text);
         let is_special = |byte: &u8| b"{},\"\\\x0b".contains(byte) || byte.is_ascii_whitespace();
-        let quote = (text.is_empty() || text.eq_ignore_ascii_case(b"null") || text.iter().any(is_special)).then_some(b'"');
+        let quote =
+            (text.is_empty() || text.eq_ignore_ascii_case(b"null") || text.iter().any(is_special)).then_some(b'"');
         out.extend(quote);
         for &byte in &text {
             out.extend(matches!(byte, b'"' | b'\\').then_some(b'\\'));

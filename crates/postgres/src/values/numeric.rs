@@ -40,7 +40,8 @@ pub(super) fn write_numeric(unscaled: &str, scale: i8, out: &mut Vec<u8>) {
     for word in [groups as u16, weight as u16, sign, scale.max(0) as u16] {
         out.extend_from_slice(&word.to_be_bytes());
     }
-    let digit = |place: usize| significant.get(place.wrapping_sub(leading_zeros)).map_or(0, |digit| u16::from(digit - b'0'));
+    let digit =
+        |place: usize| significant.get(place.wrapping_sub(leading_zeros)).map_or(0, |digit| u16::from(digit - b'0'));
     for group in 0..groups {
         let value = (4 * group..4 * group + 4).fold(0, |value, place| value * 10 + digit(place));
         out.extend_from_slice(&value.to_be_bytes());
@@ -61,10 +62,14 @@ pub(crate) fn read_numeric(bytes: &[u8]) -> Option<String> {
         NEGATIVE_INFINITY => return Some("-Infinity".to_owned()),
         _ => return None,
     };
-    if groups.len() != usize::from(count) || weight.abs().max(scale) > MAX_EXPONENT || groups.iter().any(|it| *it > 9999) {
+    if groups.len() != usize::from(count)
+        || weight.abs().max(scale) > MAX_EXPONENT
+        || groups.iter().any(|it| *it > 9999)
+    {
         return None;
     }
-    let group = |exponent: i32| usize::try_from(weight - exponent).ok().and_then(|index| groups.get(index)).unwrap_or(&0);
+    let group =
+        |exponent: i32| usize::try_from(weight - exponent).ok().and_then(|index| groups.get(index)).unwrap_or(&0);
     write!(text, "{}", group(weight.max(0))).ok()?;
     (0..weight).rev().try_for_each(|exponent| write!(text, "{:04}", group(exponent))).ok()?;
     let fraction: String = (1..=(scale + 3) / 4).map(|place| format!("{:04}", group(-place))).collect();

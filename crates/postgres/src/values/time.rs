@@ -83,7 +83,12 @@ impl Interval {
         let mut plus = "";
         for (count, unit) in [(self.months / 12, "year"), (self.months % 12, "mon"), (self.days, "day")] {
             if count != 0 {
-                let _ = write!(out, "{}{count} {unit}{} ", if count > 0 { plus } else { "" }, if count == 1 { "" } else { "s" });
+                let _ = write!(
+                    out,
+                    "{}{count} {unit}{} ",
+                    if count > 0 { plus } else { "" },
+                    if count == 1 { "" } else { "s" }
+                );
                 plus = if count < 0 { "+" } else { "" };
             }
         }

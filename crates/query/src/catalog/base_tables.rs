@@ -47,7 +47,9 @@ impl Catalog {
 
     pub(super) fn oid_of(&self, name: &str) -> Option<i64> {
         let exact = self.streams.iter().find(|(_, known, _)| known == name);
-        exact.or_else(|| self.streams.iter().find(|(_, known, _)| known.eq_ignore_ascii_case(name))).map(|found| found.0)
+        exact
+            .or_else(|| self.streams.iter().find(|(_, known, _)| known.eq_ignore_ascii_case(name)))
+            .map(|found| found.0)
     }
 
     /// Returns the table for which [`is_base_table`] holds.
@@ -59,7 +61,10 @@ impl Catalog {
             ],
             "columns" => self.columns(),
             "types" => types(),
-            _ => vec![("name", texts(SETTINGS.iter().map(|it| it.0))), ("setting", texts(SETTINGS.iter().map(|it| it.1)))],
+            _ => vec![
+                ("name", texts(SETTINGS.iter().map(|it| it.0))),
+                ("setting", texts(SETTINGS.iter().map(|it| it.1))),
+            ],
         })?;
         Ok(Arc::new(MemTable::try_new(batch.schema(), vec![vec![batch]])?))
     }

@@ -16,7 +16,9 @@ use crate::sql::{function_name, parse_query};
 /// Whether a query is known to have no rows.
 fn is_empty(body: &SetExpr) -> bool {
     match body {
-        SetExpr::Select(select) => select.from.is_empty() && select.selection == Some(Expr::value(Value::Boolean(false))),
+        SetExpr::Select(select) => {
+            select.from.is_empty() && select.selection == Some(Expr::value(Value::Boolean(false)))
+        }
         SetExpr::Query(query) => is_empty(&query.body),
         SetExpr::SetOperation { left, op: SetOperator::Union, right, .. } => is_empty(left) && is_empty(right),
         _ => false,
@@ -82,7 +84,8 @@ fn remove_from(body: &mut SetExpr, is_aggregate: &dyn Fn(&str) -> bool) -> Resul
     if let SetExpr::Select(empty) = &mut *replacement.body {
         let columns = names.iter().enumerate().map(|(index, name)| {
             let is_repeated = names[..index].iter().any(|earlier| earlier.value == name.value);
-            let alias = if is_repeated { Ident::with_quote('"', format!("{}_{index}", name.value)) } else { name.clone() };
+            let alias =
+                if is_repeated { Ident::with_quote('"', format!("{}_{index}", name.value)) } else { name.clone() };
             SelectItem::ExprWithAlias { expr: Expr::value(Value::Null), alias }
         });
         empty.projection = columns.collect();
@@ -101,17 +104,19 @@ pub(super) fn value_of_empty(expr: &Expr) -> Option<Value> {
         // Of no rows, every aggregate but `count` is null.
         Expr::Subquery(subquery) => {
             let SetExpr::Select(select) = &*subquery.body else { return None };
-            let [SelectItem::UnnamedExpr(Expr::Function(call)) | SelectItem::ExprWithAlias { expr: Expr::Function(call), .. }] =
-                &select.projection[..]
+            let [
+                SelectItem::UnnamedExpr(Expr::Function(call))
+                | SelectItem::ExprWithAlias { expr: Expr::Function(call), .. },
+            ] = &select.projection[..]
             else {
                 return None;
             };
-            (has_no_input(select) && matches!(function_name(call).as_str(), "array_agg" | "string_agg")).then_some(Value::Null)
+            (has_no_input(select) && matches!(function_name(call).as_str(), "array_agg" | "string_agg"))
+                .then_some(Value::Null)
         }
         // `ARRAY(SELECT …)`.
-        Expr::Function(call) => {
-            matches!(&call.args, FunctionArguments::Subquery(subquery) if is_empty(&subquery.body)).then_some(Value::Null)
-        }
+        Expr::Function(call) => matches!(&call.args, FunctionArguments::Subquery(subquery) if is_empty(&subquery.body))
+            .then_some(Value::Null),
         _ => None,
     }
 }

@@ -28,7 +28,11 @@ pub(super) const CATALOG_MACROS: &[Macro] = &[
     (DEFINITIONS, 3, "NULL::text"),
     (&["pg_table_size", "pg_relation_size", "pg_total_relation_size", "pg_database_size"], 1, "NULL::bigint"),
     (&["pg_size_pretty"], 1, "CAST($1 AS text) || ' bytes'"),
-    (&["quote_ident"], 1, r#"CASE WHEN $1 ~ '^[a-z_][a-z0-9_]*$' THEN $1 ELSE '"' || replace($1, '"', '""') || '"' END"#),
+    (
+        &["quote_ident"],
+        1,
+        r#"CASE WHEN $1 ~ '^[a-z_][a-z0-9_]*$' THEN $1 ELSE '"' || replace($1, '"', '""') || '"' END"#,
+    ),
     (&["parse_ident"], 1, r#"string_to_array(replace($1, '"', ''), '.')"#),
     (&["array_lower"], 2, "CASE WHEN array_length($1, $2) > 0 THEN 1 END"),
     (&["array_upper"], 2, "CAST(nullif(array_length($1, $2), 0) AS bigint)"),
@@ -63,11 +67,14 @@ pub(crate) fn register_functions(state: &mut SessionState) -> Result<()> {
 }
 
 fn format_type(oid: i64, modifier: Option<i64>) -> String {
-    let Some(entry) = PgType::entries().iter().find(|it| oid == i64::from(it.oid) || oid == i64::from(it.array_oid)) else {
+    let Some(entry) = PgType::entries().iter().find(|it| oid == i64::from(it.oid) || oid == i64::from(it.array_oid))
+    else {
         return "???".to_owned();
     };
     let digits = match modifier {
-        Some(modifier @ 4..) if entry.name == "numeric" => format!("({},{})", (modifier - 4) >> 16, (modifier - 4) & 0xffff),
+        Some(modifier @ 4..) if entry.name == "numeric" => {
+            format!("({},{})", (modifier - 4) >> 16, (modifier - 4) & 0xffff)
+        }
         _ => String::new(),
     };
     format!("{}{digits}{}", entry.sql_name, if oid == i64::from(entry.oid) { "" } else { "[]" })

@@ -66,7 +66,8 @@ fn is_schema(name: &Ident) -> bool {
 
 /// Returns the last part of a name such as `public."a.b"`.
 fn unqualified(name: &str) -> &str {
-    let name = ["public.", "\"public\".", "pg_catalog."].iter().find_map(|schema| name.strip_prefix(schema)).unwrap_or(name);
+    let name =
+        ["public.", "\"public\".", "pg_catalog."].iter().find_map(|schema| name.strip_prefix(schema)).unwrap_or(name);
     name.trim_matches('"')
 }
 
@@ -114,7 +115,9 @@ impl CatalogRewriter<'_> {
                 *table = TableFactor::Derived { lateral: false, subquery: parse_query(&query)?, alias, sample: None };
                 self.has_views = true;
             }
-            None if schema.is_some_and(|it| it.value.eq_ignore_ascii_case("public") || (args.is_some() && is_schema(it))) => {
+            None if schema
+                .is_some_and(|it| it.value.eq_ignore_ascii_case("public") || (args.is_some() && is_schema(it))) =>
+            {
                 *name = ObjectName::from(vec![relation.clone()]);
             }
             None => {}
@@ -128,7 +131,9 @@ impl CatalogRewriter<'_> {
         }
         match expr {
             Expr::CompoundIdentifier(parts) if parts.len() > 2 && is_schema(&parts[0]) => drop(parts.remove(0)),
-            Expr::Identifier(name) if name.quote_style.is_none() && name.value.eq_ignore_ascii_case("current_schema") => {
+            Expr::Identifier(name)
+                if name.quote_style.is_none() && name.value.eq_ignore_ascii_case("current_schema") =>
+            {
                 *expr = string("public");
             }
             Expr::Value(literal) => {
@@ -137,7 +142,9 @@ impl CatalogRewriter<'_> {
                 }
             }
             // Text is compared by its bytes, as in these collations.
-            Expr::Collate { expr: value, collation } if matches!(unqualified(&collation.to_string()), "default" | "C") => {
+            Expr::Collate { expr: value, collation }
+                if matches!(unqualified(&collation.to_string()), "default" | "C") =>
+            {
                 *expr = (**value).clone();
             }
             Expr::BinaryOp { left, op, right } => replace_operator(left, op, right),
@@ -185,7 +192,11 @@ impl CatalogRewriter<'_> {
         *data_type = match (unqualified(&name), text(value).map(unqualified)) {
             ("regclass", Some(relation)) => {
                 let own = definition(None, relation).map(|_| 0).or_else(|| relation.parse().ok());
-                let oid = self.catalog.oid_of(relation).or(own).ok_or_else(|| QueryError::UnknownTable(relation.to_owned()))?;
+                let oid = self
+                    .catalog
+                    .oid_of(relation)
+                    .or(own)
+                    .ok_or_else(|| QueryError::UnknownTable(relation.to_owned()))?;
                 return Ok(Some(number(Some(oid))));
             }
             ("regtype", Some(name)) => return Ok(Some(number(PgType::from_name(name).map(|it| it.oid().into())))),

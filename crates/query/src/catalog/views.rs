@@ -103,7 +103,10 @@ const EMPTY_PG_CATALOG: &[(&str, &str)] = &[
          0 AS confrelid, [0] AS conkey, [0] AS confkey",
     ),
     ("pg_index", "0 AS indexrelid, 0 AS indrelid, false AS indisunique, false AS indisprimary, [0] AS indkey"),
-    ("pg_depend", "0 AS classid, 0 AS objid, 0 AS objsubid, 0 AS refclassid, 0 AS refobjid, 0 AS refobjsubid, '' AS deptype"),
+    (
+        "pg_depend",
+        "0 AS classid, 0 AS objid, 0 AS objsubid, 0 AS refclassid, 0 AS refobjid, 0 AS refobjsubid, '' AS deptype",
+    ),
     ("pg_proc", "0 AS oid, '' AS proname, 0 AS pronamespace, '' AS prokind"),
     ("pg_range", "0 AS rngtypid, 0 AS rngsubtype, 0 AS rngmultitypid"),
     ("pg_enum", "0 AS oid, 0 AS enumtypid, 0 AS enumsortorder, '' AS enumlabel"),

@@ -160,7 +160,8 @@ impl PgType {
     pub(crate) fn from_name(name: &str) -> Option<Self> {
         let item = name.strip_suffix("[]");
         let wanted = item.unwrap_or(name);
-        let found = TYPES.iter().find(|it| it.name.eq_ignore_ascii_case(wanted) || it.sql_name.eq_ignore_ascii_case(wanted))?;
+        let found =
+            TYPES.iter().find(|it| it.name.eq_ignore_ascii_case(wanted) || it.sql_name.eq_ignore_ascii_case(wanted))?;
         Some(Self { scalar: found.scalar, is_array: item.is_some() })
     }
 

@@ -201,7 +201,8 @@ impl FileScan {
             .with_projection(projection)
             .with_batch_size(batch_rows as usize);
         let group_rows = metadata.metadata().row_group(group).num_rows() as usize;
-        let wanted = self.rows.clone().map(|rows| RowSelection::from_consecutive_ranges([rows].into_iter(), group_rows));
+        let wanted =
+            self.rows.clone().map(|rows| RowSelection::from_consecutive_ranges([rows].into_iter(), group_rows));
         let selection = match (&self.access[group], wanted) {
             (RowGroupAccess::Selection(matching), Some(wanted)) => Some(matching.intersection(&wanted)),
             (RowGroupAccess::Selection(matching), None) if layout.can_skip_rows() => Some(matching.clone()),

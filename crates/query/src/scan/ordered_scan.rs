@@ -53,8 +53,11 @@ pub(super) fn scan_in_order(
             columns.len() - 1
         })
     };
-    let keys =
-        SortColumns { time: position(order.column), offset: position(OFFSET_INDEX), is_descending: order.is_descending };
+    let keys = SortColumns {
+        time: position(order.column),
+        offset: position(OFFSET_INDEX),
+        is_descending: order.is_descending,
+    };
     let rows = Arc::new(scan.with_columns(columns)?);
     let schema = rows.projection.schema.clone();
     let opened = chunks(Arc::new(scan.with_columns(vec![order.column])?), units, order).map_ok(move |chunk| {

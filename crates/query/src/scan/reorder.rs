@@ -44,7 +44,12 @@ impl HeldBatch {
 enum Released {
     Batch(RecordBatch),
     /// The rows of `sources` that `keys` name, of which the first `taken` have been returned.
-    Merge { sources: Vec<RecordBatch>, keys: Vec<SortKey>, taken: usize, batch_rows: usize },
+    Merge {
+        sources: Vec<RecordBatch>,
+        keys: Vec<SortKey>,
+        taken: usize,
+        batch_rows: usize,
+    },
 }
 
 pub(super) struct ReorderBuffer {

@@ -91,7 +91,8 @@ impl TableState {
             for (index, file) in rows.files.iter().enumerate() {
                 let offsets = self.visibility.clamp(&(file.start..file.end));
                 let parts = ((file.size_bytes / MIN_FILE_PART_BYTES) as usize).clamp(1, partitions);
-                let unit = ScanUnit { log, file: Some(index), part: (0, parts), rows: None, offsets, ts_us: file.ts_us };
+                let unit =
+                    ScanUnit { log, file: Some(index), part: (0, parts), rows: None, offsets, ts_us: file.ts_us };
                 units.extend((0..parts).map(|part| ScanUnit { part: (part, parts), ..unit.clone() }));
             }
             let Some(unsealed) = &rows.unsealed else { continue };

@@ -29,7 +29,11 @@ pub(super) struct AsOfSpec {
     pub(super) tolerance: Option<Operator>,
 }
 
-pub(crate) fn lower_as_of_joins(plan: LogicalPlan, offsets: &mut OffsetColumns, is_optimized: bool) -> Result<LogicalPlan> {
+pub(crate) fn lower_as_of_joins(
+    plan: LogicalPlan,
+    offsets: &mut OffsetColumns,
+    is_optimized: bool,
+) -> Result<LogicalPlan> {
     let lowered = plan.transform_up_with_subqueries(|node| match node {
         LogicalPlan::AsOfJoin(join) => lower(join, offsets, is_optimized).map(Transformed::yes),
         other => Ok(Transformed::no(other)),
@@ -38,7 +42,8 @@ pub(crate) fn lower_as_of_joins(plan: LogicalPlan, offsets: &mut OffsetColumns, 
 }
 
 fn tolerance_of(key: &Expr) -> Option<Operator> {
-    let is_marked = |mark: &str| key.exists(|expr| Ok(matches!(expr, Expr::ScalarFunction(call) if call.name() == mark)));
+    let is_marked =
+        |mark: &str| key.exists(|expr| Ok(matches!(expr, Expr::ScalarFunction(call) if call.name() == mark)));
     TOLERANCE_MARKS.iter().find(|(mark, _)| is_marked(mark).unwrap_or(false)).map(|(_, operator)| *operator)
 }
 

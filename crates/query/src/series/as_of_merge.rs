@@ -134,7 +134,8 @@ impl AsOfMerge {
             let bounds = ColumnarValue::Array(left.values[1].slice(start, matches.len()));
             let is_near = apply_cmp(tolerance, &bounds, &ColumnarValue::Array(times))?.into_array(matches.len())?;
             let is_near = is_near.as_boolean();
-            let is_near = is_near.nulls().map_or_else(|| is_near.values().clone(), |nulls| nulls.inner() & is_near.values());
+            let is_near =
+                is_near.nulls().map_or_else(|| is_near.values().clone(), |nulls| nulls.inner() & is_near.values());
             let is_far = BooleanArray::new(!&is_near, None);
             right = right.iter().map(|column| nullif(column, &is_far)).collect::<Result<_, _>>()?;
         }

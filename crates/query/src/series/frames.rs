@@ -22,18 +22,26 @@ pub(super) fn frame_state(aggregate: FrameAggregate, frame: Frame, result: &Data
         FrameAggregate::ExactSum => state(frame, move |frames: &mut Frames<ExactSum>, rows, arguments| {
             let values = widen(&arguments[0])?;
             let mut has_overflowed = false;
-            let sums = frames.slide(rows, arguments, |row| values[row], |sum| {
-                has_overflowed |= sum.has_overflowed || (result == DataType::Int64 && i64::try_from(sum.sum).is_err());
-                sum.has_rows.then_some(sum.sum)
-            });
+            let sums = frames.slide(
+                rows,
+                arguments,
+                |row| values[row],
+                |sum| {
+                    has_overflowed |=
+                        sum.has_overflowed || (result == DataType::Int64 && i64::try_from(sum.sum).is_err());
+                    sum.has_rows.then_some(sum.sum)
+                },
+            );
             if has_overflowed { Err(sum_overflow(&result)) } else { narrow(sums.into_iter(), &result) }
         }),
-        FrameAggregate::Min | FrameAggregate::Max => state(frame, move |frames: &mut Frames<Greatest>, rows, arguments| {
-            let values = widen(&arguments[0])?;
-            let sign = if aggregate == FrameAggregate::Min { -1 } else { 1 };
-            let finish = |greatest: Greatest| (greatest.0 > i128::MIN).then(|| sign * greatest.0);
-            narrow(frames.slide(rows, arguments, |row| sign * values[row], finish).into_iter(), &result)
-        }),
+        FrameAggregate::Min | FrameAggregate::Max => {
+            state(frame, move |frames: &mut Frames<Greatest>, rows, arguments| {
+                let values = widen(&arguments[0])?;
+                let sign = if aggregate == FrameAggregate::Min { -1 } else { 1 };
+                let finish = |greatest: Greatest| (greatest.0 > i128::MIN).then(|| sign * greatest.0);
+                narrow(frames.slide(rows, arguments, |row| sign * values[row], finish).into_iter(), &result)
+            })
+        }
         FrameAggregate::Statistic(index) => match STATISTICS[index] {
             (name @ ("sum" | "avg"), _) => state(frame, move |frames: &mut Frames<DoubleSum>, rows, arguments| {
                 let values = arguments[0].as_primitive::<Float64Type>().values();
@@ -44,7 +52,8 @@ pub(super) fn frame_state(aggregate: FrameAggregate, frame: Frame, result: &Data
             (_, statistic) => state(frame, move |frames: &mut Frames<Moments>, rows, arguments| {
                 let y = arguments[0].as_primitive::<Float64Type>().values();
                 let x = arguments.get(1).map_or(y, |x| x.as_primitive::<Float64Type>().values());
-                let results = frames.slide(rows, arguments, |row| (y[row], x[row]), |moments| moments.evaluate(statistic));
+                let results =
+                    frames.slide(rows, arguments, |row| (y[row], x[row]), |moments| moments.evaluate(statistic));
                 Ok(Arc::new(Float64Array::from(results)))
             }),
         },
@@ -106,8 +115,9 @@ impl<S: Summary> Frames<S> {
         mut finish: impl FnMut(S) -> T,
     ) -> Vec<T> {
         self.keys.resize_with(rows.key_count, KeyFrame::default);
-        let nulls =
-            arguments.iter().fold(None, |nulls, array| NullBuffer::union(nulls.as_ref(), array.logical_nulls().as_ref()));
+        let nulls = arguments
+            .iter()
+            .fold(None, |nulls, array| NullBuffer::union(nulls.as_ref(), array.logical_nulls().as_ref()));
         let Frame { is_range, extent } = self.frame;
         let mut results = Vec::with_capacity(rows.keys.len());
         for peers in rows.ranks.chunk_by(|left, right| is_range && left == right) {

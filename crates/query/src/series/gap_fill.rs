@@ -112,7 +112,8 @@ fn fill_aggregate(aggregate: &Aggregate) -> Result<Option<LogicalPlan>> {
     exprs.extend(bounds.iter().map(|(_, bound)| cast(bound.clone(), DataType::Timestamp(TimeUnit::Nanosecond, None))));
     let bounds = bounds.into_iter().map(|(comparison, _)| comparison).collect();
     let spec = GapFillSpec { group_count: aggregate.group_expr.len(), bucket, bounds, fills: Vec::new() };
-    spec.into_plan(SeriesInput { plan: LogicalPlan::Aggregate(aggregate.clone()), exprs, sort_by: Vec::new() }).map(Some)
+    spec.into_plan(SeriesInput { plan: LogicalPlan::Aggregate(aggregate.clone()), exprs, sort_by: Vec::new() })
+        .map(Some)
 }
 
 /// Returns the constants with which the `WHERE` below an aggregation compares `time`.

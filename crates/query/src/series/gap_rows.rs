@@ -3,7 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{Array as _, ArrayRef, AsArray as _, Float64Array, Int64Array, RecordBatch, RecordBatchOptions, UInt32Array};
+use arrow::array::{
+    Array as _, ArrayRef, AsArray as _, Float64Array, Int64Array, RecordBatch, RecordBatchOptions, UInt32Array,
+};
 use arrow::compute::{cast, concat_batches, take};
 use arrow::datatypes::{DataType, Float64Type, IntervalMonthDayNano, Schema, TimeUnit};
 use chrono::{DateTime, Months};
@@ -198,7 +200,8 @@ impl Groups {
         let row = has_row.then(|| self.order[self.position]);
         let slot = Slot { bucket: self.bucket, key, position: self.position, row };
         if self.bucket < self.grid.last {
-            self.bucket = self.grid.after(self.bucket).ok_or_else(|| exec_datafusion_err!("a bucket is out of range"))?;
+            self.bucket =
+                self.grid.after(self.bucket).ok_or_else(|| exec_datafusion_err!("a bucket is out of range"))?;
         } else {
             self.keys.pop();
             self.bucket = self.grid.first;
@@ -213,7 +216,10 @@ impl Grid {
         let per_second = (nanos_per(TimeUnit::Second) / self.nanos_per_unit) as i64;
         if self.width.months > 0 {
             let start = DateTime::from_timestamp(bucket / per_second, 0)?;
-            return start.checked_add_months(Months::new(self.width.months as u32))?.timestamp().checked_mul(per_second);
+            return start
+                .checked_add_months(Months::new(self.width.months as u32))?
+                .timestamp()
+                .checked_mul(per_second);
         }
         let days = i64::from(self.width.days).checked_mul(86_400 * per_second)?;
         bucket.checked_add(days)?.checked_add(self.width.nanoseconds / self.nanos_per_unit as i64)
@@ -242,7 +248,8 @@ impl FilledValues {
             within(slot, &self.before[position])
         };
         if self.method == FillMethod::Previous {
-            let rows: UInt32Array = slots.iter().map(|slot| before(slot).map(|position| groups.order[position])).collect();
+            let rows: UInt32Array =
+                slots.iter().map(|slot| before(slot).map(|position| groups.order[position])).collect();
             return Ok(take(&self.values, &rows, None)?);
         }
         let values = self.values.as_primitive::<Float64Type>();

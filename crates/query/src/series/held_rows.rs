@@ -46,7 +46,8 @@ impl HeldRows {
     }
 
     pub(super) fn gather(&self, rows: &[RowPosition]) -> Result<Vec<ArrayRef>> {
-        let gather = |arrays: &Vec<ArrayRef>| interleave(&arrays.iter().map(AsRef::as_ref).collect::<Vec<&dyn Array>>(), rows);
+        let gather =
+            |arrays: &Vec<ArrayRef>| interleave(&arrays.iter().map(AsRef::as_ref).collect::<Vec<&dyn Array>>(), rows);
         Ok(self.columns.iter().map(gather).collect::<Result<_, _>>()?)
     }
 

@@ -54,7 +54,13 @@ impl KeyedWindow {
             keys: KeyIds::default(),
             calls: calls.collect::<Result<_>>()?,
         };
-        Ok(Self { execution, is_descending: spec.is_descending, keyed: Some(keyed), fallback: None, returned_rank: None })
+        Ok(Self {
+            execution,
+            is_descending: spec.is_descending,
+            keyed: Some(keyed),
+            fallback: None,
+            returned_rank: None,
+        })
     }
 
     /// Returns the ranks of the times of a batch of the given input. A null has the greatest.

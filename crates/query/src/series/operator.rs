@@ -177,7 +177,8 @@ impl SeriesExec {
     pub(super) fn new(kind: SeriesKind, inputs: Vec<PhysicalInput>, schema: SchemaRef) -> Self {
         let equivalences = EquivalenceProperties::new(schema);
         let partitioning = Partitioning::UnknownPartitioning(1);
-        let properties = PlanProperties::new(equivalences, partitioning, EmissionType::Incremental, Boundedness::Bounded);
+        let properties =
+            PlanProperties::new(equivalences, partitioning, EmissionType::Incremental, Boundedness::Bounded);
         Self { kind, inputs, properties: Arc::new(properties) }
     }
 }

@@ -63,12 +63,16 @@ pub(super) fn keyed_window(window: &Window, consumer: Option<Ordering>) -> Resul
     });
     let Some(calls) = calls.collect::<Option<Vec<_>>>() else { return Ok(None) };
     let Some(first) = calls.first().map(|call| &call.params) else { return Ok(None) };
-    let is_shared =
-        |call: &WindowFunction| call.params.partition_by == first.partition_by && call.params.order_by == first.order_by;
+    let is_shared = |call: &WindowFunction| {
+        call.params.partition_by == first.partition_by && call.params.order_by == first.order_by
+    };
     // `lead` is `lag` in the opposite order.
     let is_reversed = calls.iter().all(|call| call.fun.name() == "lead");
-    let order_by: Vec<_> = first.order_by.iter().map(|key| if is_reversed { key.reverse() } else { key.clone() }).collect();
-    let Some(ordering) = Ordering::of(&order_by, schema).filter(|_| calls.iter().all(is_shared)) else { return Ok(None) };
+    let order_by: Vec<_> =
+        first.order_by.iter().map(|key| if is_reversed { key.reverse() } else { key.clone() }).collect();
+    let Some(ordering) = Ordering::of(&order_by, schema).filter(|_| calls.iter().all(is_shared)) else {
+        return Ok(None);
+    };
     let time = ordering.keys[0].clone();
     let time_type = time.get_type(schema)?;
     // A null time is ranked like the greatest integer.
@@ -88,7 +92,11 @@ pub(super) fn keyed_window(window: &Window, consumer: Option<Ordering>) -> Resul
     match consumer {
         Some(consumer) if in_order(&inputs[0].plan, consumer.clone())?.is_none() => return Ok(None),
         Some(_) => {}
-        None => inputs.push(SeriesInput { plan: LogicalPlan::Window(window.clone()), exprs: vec![time], sort_by: Vec::new() }),
+        None => inputs.push(SeriesInput {
+            plan: LogicalPlan::Window(window.clone()),
+            exprs: vec![time],
+            sort_by: Vec::new(),
+        }),
     }
     Ok(Some(SeriesNode { kind: SeriesKind::KeyedWindow(spec), inputs, schema: window.schema.clone() }.into_plan()))
 }
@@ -114,7 +122,8 @@ fn plan_call<'a>(
                 Some(rows) => i64::try_from(rows.as_literal()?.clone()).ok()?,
                 None => 1,
             };
-            let default = arguments.get(2).map_or(Some(&ScalarValue::Null), Expr::as_literal)?.cast_to(&value_type).ok()?;
+            let default =
+                arguments.get(2).map_or(Some(&ScalarValue::Null), Expr::as_literal)?.cast_to(&value_type).ok()?;
             let lag = WindowCall::Lag { rows: rows as usize, default };
             return (1..=MAX_LAG_ROWS).contains(&rows).then_some((lag, &arguments[..1]));
         }
@@ -122,7 +131,9 @@ fn plan_call<'a>(
         ("sum", DataType::Int64 | DataType::Decimal128(..)) => FrameAggregate::ExactSum,
         ("min", value) if can_widen(value) => FrameAggregate::Min,
         ("max", value) if can_widen(value) => FrameAggregate::Max,
-        (name, DataType::Float64) => FrameAggregate::Statistic(STATISTICS.iter().position(|(known, _)| *known == name)?),
+        (name, DataType::Float64) => {
+            FrameAggregate::Statistic(STATISTICS.iter().position(|(known, _)| *known == name)?)
+        }
         _ => return None,
     };
     let frame = &params.window_frame;

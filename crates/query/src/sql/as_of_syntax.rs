@@ -92,8 +92,11 @@ impl Comparison {
     fn as_bound(&self, tolerance: Self) -> Option<Self> {
         use BinaryOperator::{Minus, Plus};
         let has_right = |expr: &Expr| {
-            visit_expressions(expr, |it| if *it == self.right { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-                .is_break()
+            visit_expressions(
+                expr,
+                |it| if *it == self.right { ControlFlow::Break(()) } else { ControlFlow::Continue(()) },
+            )
+            .is_break()
         };
         let Self { left: other, operator, right: term } =
             if has_right(&tolerance.left) { tolerance.swapped() } else { tolerance };

@@ -16,8 +16,8 @@ use datafusion::logical_expr::{
 
 use super::coercion::{Operand, Purpose, any, contains, prefer_floats, unify, unify_exprs, widen_decimals};
 use super::functions::{
-    NAMED_CAST, arithmetic, at_time_zone, check_named_zone, chrono_format, exact_double, rolling_quantile, shorten_name, split_days,
-    unquote_json_operands, with_positive_nan,
+    NAMED_CAST, arithmetic, at_time_zone, check_named_zone, chrono_format, exact_double, rolling_quantile,
+    shorten_name, split_days, unquote_json_operands, with_positive_nan,
 };
 use super::ordering::order_by_value;
 use super::temporal;

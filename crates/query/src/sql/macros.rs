@@ -21,8 +21,16 @@ pub(crate) type Macro = (&'static [&'static str], usize, &'static str);
 const MARKET_MACROS: &[Macro] = &[
     (&["first"], 2, "first_value($1 ORDER BY $2)"),
     (&["last"], 2, "last_value($1 ORDER BY $2 NULLS FIRST)"),
-    (&["arg_min", "argmin", "min_by"], 2, "first_value($1 ORDER BY $2) FILTER (WHERE $1 IS NOT NULL AND $2 IS NOT NULL)"),
-    (&["arg_max", "argmax", "max_by"], 2, "last_value($1 ORDER BY $2) FILTER (WHERE $1 IS NOT NULL AND $2 IS NOT NULL)"),
+    (
+        &["arg_min", "argmin", "min_by"],
+        2,
+        "first_value($1 ORDER BY $2) FILTER (WHERE $1 IS NOT NULL AND $2 IS NOT NULL)",
+    ),
+    (
+        &["arg_max", "argmax", "max_by"],
+        2,
+        "last_value($1 ORDER BY $2) FILTER (WHERE $1 IS NOT NULL AND $2 IS NOT NULL)",
+    ),
     (&["vwap"], 2, "CAST(sum($1 * $2) AS DOUBLE) / nullif(sum(CASE WHEN $1 IS NOT NULL THEN $2 END), 0)"),
 ];
 
@@ -91,13 +99,14 @@ pub(crate) fn find_macro(macros: &[Macro], call: &Function) -> Option<&'static s
 pub(crate) fn expand(body: &str, call: &Function) -> Result<Expr, QueryError> {
     let name = function_name(call);
     let arguments = arguments(call);
-    let has_modifiers =
-        matches!(&call.args, FunctionArguments::List(list) if list.duplicate_treatment.is_some() || !list.clauses.is_empty());
+    let has_modifiers = matches!(&call.args, FunctionArguments::List(list) if list.duplicate_treatment.is_some() || !list.clauses.is_empty());
     if has_modifiers || !call.within_group.is_empty() || call.null_treatment.is_some() {
         return Err(QueryError::Invalid(format!("{name} takes neither DISTINCT, ORDER BY nor IGNORE NULLS here")));
     }
     if body.matches('$').count() > arguments.len() && call.to_string().len() > MAX_REPEATED_BYTES {
-        return Err(QueryError::Invalid(format!("a call of {name} has more than {MAX_REPEATED_BYTES} bytes; use a subquery")));
+        return Err(QueryError::Invalid(format!(
+            "a call of {name} has more than {MAX_REPEATED_BYTES} bytes; use a subquery"
+        )));
     }
     let mut expansion = parse_expr(body)?;
     // Operands are visited before their parents, so the text that is inserted is not visited again.

@@ -190,7 +190,9 @@ pub(super) fn unsupported(what: &str) -> QueryError {
 fn constraint(operator: &mut JoinOperator) -> Option<(&mut JoinConstraint, bool, bool)> {
     match operator {
         JoinOperator::Join(on) | JoinOperator::Inner(on) => Some((on, false, false)),
-        JoinOperator::Left(on) | JoinOperator::LeftOuter(on) | JoinOperator::AsOf { constraint: on, .. } => Some((on, false, true)),
+        JoinOperator::Left(on) | JoinOperator::LeftOuter(on) | JoinOperator::AsOf { constraint: on, .. } => {
+            Some((on, false, true))
+        }
         JoinOperator::Right(on) | JoinOperator::RightOuter(on) => Some((on, true, false)),
         JoinOperator::FullOuter(on) => Some((on, true, true)),
         _ => None,

@@ -12,7 +12,9 @@ use datafusion::error::Result as DataFusionResult;
 use datafusion::logical_expr::type_coercion::functions::fields_with_udf;
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{self as logical, ExprSchemable as _, LogicalPlan};
-use datafusion::sql::sqlparser::ast::{Array, Expr, Statement, UnaryOperator, Value, visit_expressions, visit_expressions_mut};
+use datafusion::sql::sqlparser::ast::{
+    Array, Expr, Statement, UnaryOperator, Value, visit_expressions, visit_expressions_mut,
+};
 use serde_json::Value as Json;
 
 use super::macros::placeholder_number;
@@ -132,7 +134,8 @@ fn from_text(text: &str, scalar: PgScalar) -> Result<Expr, String> {
 }
 
 fn cast(value: Expr, data_type: PgType) -> Result<Expr, String> {
-    let mut cast = parse_expr(&format!("CAST(NULL AS {})", data_type.cast_name())).map_err(|error| error.to_string())?;
+    let mut cast =
+        parse_expr(&format!("CAST(NULL AS {})", data_type.cast_name())).map_err(|error| error.to_string())?;
     if let Expr::Cast { expr, .. } = &mut cast {
         **expr = value;
     }

@@ -168,10 +168,13 @@ fn check_numbers(tokens: &[TokenWithSpan]) -> Result<(), QueryError> {
 
 /// Adds the syntax of an as-of join to the error of a statement that has another dialect's.
 fn explain_as_of(error: QueryError, tokens: &[TokenWithSpan]) -> QueryError {
-    let words = tokens.iter().filter_map(|token| if let Token::Word(word) = &token.token { Some(word.keyword) } else { None });
+    let words =
+        tokens.iter().filter_map(|token| if let Token::Word(word) = &token.token { Some(word.keyword) } else { None });
     let words: Vec<Keyword> = words.collect();
     let count = |wanted: Keyword| words.iter().filter(|word| **word == wanted).count();
-    let has_side = words.array_windows().any(|pair| matches!(pair, [Keyword::ASOF, Keyword::LEFT] | [Keyword::LEFT, Keyword::ASOF]));
+    let has_side = words
+        .array_windows()
+        .any(|pair| matches!(pair, [Keyword::ASOF, Keyword::LEFT] | [Keyword::LEFT, Keyword::ASOF]));
     if has_side || count(Keyword::ASOF) > count(Keyword::MATCH_CONDITION) {
         return QueryError::Invalid(format!("syntax error: write {AS_OF_EXAMPLE}, which keeps every left row"));
     }

@@ -11,8 +11,8 @@ use datafusion::sql::sqlparser::ast::{
 
 use super::as_of_syntax::normalize_match;
 use super::functions::{NAMED_CAST, TWAP};
-use super::statement::parse_query;
 use super::names::{call, needs_merging, reads_hidden_column, resolve_names, table_name, unsupported};
+use super::statement::parse_query;
 use super::synonyms::replace_synonym;
 use crate::error::QueryError;
 
@@ -104,7 +104,10 @@ impl VisitorMut for SyntaxRewriter<'_> {
             TableFactor::Table { partitions, .. } if !partitions.is_empty() => "PARTITION after a table",
             TableFactor::NestedJoin { table_with_joins, .. } => match needs_merging(table_with_joins) {
                 true => "this join with USING in parentheses; make it a subquery",
-                false => return normalize_as_of_joins(table_with_joins).map_or_else(ControlFlow::Break, ControlFlow::Continue),
+                false => {
+                    return normalize_as_of_joins(table_with_joins)
+                        .map_or_else(ControlFlow::Break, ControlFlow::Continue);
+                }
             },
             // Without a table name, a subquery's columns could not be distinguished from the aliases of the outer query.
             TableFactor::Derived { alias: alias @ None, .. } => {

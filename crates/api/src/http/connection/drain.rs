@@ -95,7 +95,14 @@ impl RequestBodyDrainGuard {
 impl DrainableBody {
     /// Returns the body of a request that is made within the process.
     pub(crate) fn from_bytes(bytes: Bytes, activity: Arc<ConnectionTimeoutTracker>) -> Self {
-        Self { body: None, local: Some(bytes), awaits_continue: false, return_to: None, activity, received_while_idle: None }
+        Self {
+            body: None,
+            local: Some(bytes),
+            awaits_continue: false,
+            return_to: None,
+            activity,
+            received_while_idle: None,
+        }
     }
 }
 
@@ -105,7 +112,9 @@ impl Body for DrainableBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
         self.awaits_continue = false;
-        let Some(body) = &mut self.body else { return Poll::Ready(self.local.take().map(|bytes| Ok(Frame::data(bytes)))) };
+        let Some(body) = &mut self.body else {
+            return Poll::Ready(self.local.take().map(|bytes| Ok(Frame::data(bytes))));
+        };
         let polled = Pin::new(body).poll_frame(cx);
         if matches!(polled, Poll::Ready(None | Some(Err(_)))) {
             self.body = None;
@@ -134,7 +143,9 @@ impl Body for DrainableBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.as_ref().map_or_else(|| SizeHint::with_exact(self.local.as_ref().map_or(0, Bytes::len) as u64), Body::size_hint)
+        self.body
+            .as_ref()
+            .map_or_else(|| SizeHint::with_exact(self.local.as_ref().map_or(0, Bytes::len) as u64), Body::size_hint)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Selects the requests that are routed, and acts on the router's decision.
 
-use std::sync::atomic::Ordering::Relaxed;
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering::Relaxed;
 
 use axum::body::Body;
 use axum::http::{Method, Request, Response, StatusCode};

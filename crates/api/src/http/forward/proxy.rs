@@ -33,9 +33,9 @@ use crate::http::connection::activity::ConnectionTimeoutTracker;
 use crate::http::connection::upgrade::is_websocket_upgrade;
 use crate::http::event_stream_retry::original_status;
 use crate::http::routes::HttpRequestDispatcher;
+use crate::http::routing::ProbeFailure;
 use crate::http::routing::{Upstream, UpstreamTrust};
 use crate::http::settings::HttpSettings;
-use crate::http::routing::ProbeFailure;
 use crate::query::QUERY_PATH;
 
 /// Maximum number of nodes that forward one request: six levels of relays, a node of another group, a follower and a
@@ -184,7 +184,8 @@ impl Forwarder {
 
     /// Asks the node at `url` whether it is ready, in the way in which a request would be forwarded to it.
     pub(crate) async fn probe(&self, settings: &HttpSettings, url: &str) -> Result<(), ProbeFailure> {
-        let uri = target_uri(&Uri::from_static("/readyz"), url, settings).ok_or_else(|| ProbeFailure::NoAnswer("invalid URL".to_owned()))?;
+        let uri = target_uri(&Uri::from_static("/readyz"), url, settings)
+            .ok_or_else(|| ProbeFailure::NoAnswer("invalid URL".to_owned()))?;
         let client = self.connector.client(&uri, None, settings.certificates.as_ref()).await;
         let mut request = Request::new(SharedRequestBody::new(Body::empty()));
         *request.uri_mut() = uri;

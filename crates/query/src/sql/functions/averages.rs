@@ -9,8 +9,12 @@ use datafusion::common::utils::SingleRowListArrayBuilder;
 use datafusion::common::{ScalarValue, exec_err, plan_err};
 use datafusion::error::Result;
 use datafusion::execution::{FunctionRegistry as _, SessionState};
-use datafusion::logical_expr::function::{AccumulatorArgs, PartitionEvaluatorArgs, StateFieldsArgs, WindowUDFFieldArgs};
-use datafusion::logical_expr::{Accumulator, AggregateUDFImpl, PartitionEvaluator, Signature, Volatility, WindowUDFImpl};
+use datafusion::logical_expr::function::{
+    AccumulatorArgs, PartitionEvaluatorArgs, StateFieldsArgs, WindowUDFFieldArgs,
+};
+use datafusion::logical_expr::{
+    Accumulator, AggregateUDFImpl, PartitionEvaluator, Signature, Volatility, WindowUDFImpl,
+};
 
 pub(in crate::sql) const TWAP: &str = "twap";
 
@@ -107,8 +111,14 @@ impl AggregateUDFImpl for TimeWeightedAverage {
     }
 
     fn state_fields(&self, call: StateFieldsArgs<'_>) -> Result<Vec<FieldRef>> {
-        let list = |(part, item)| Field::new_list(format!("{}[{part}]", call.name), Field::new_list_field(item, true), true);
-        let parts = [("prices", DataType::Float64), ("times", DataType::Int64), ("ties", DataType::Int64), ("further ties", DataType::Int64)];
+        let list =
+            |(part, item)| Field::new_list(format!("{}[{part}]", call.name), Field::new_list_field(item, true), true);
+        let parts = [
+            ("prices", DataType::Float64),
+            ("times", DataType::Int64),
+            ("ties", DataType::Int64),
+            ("further ties", DataType::Int64),
+        ];
         Ok(parts.map(list).map(Arc::new).into())
     }
 

@@ -27,7 +27,9 @@ const WEEK_ORIGIN_NS: i128 = 10_959 * NANOS_PER_DAY;
 
 pub(super) fn register(state: &mut SessionState) -> Result<()> {
     for name in ["date_bin", "time_bucket", GAP_FILL_BUCKET] {
-        state.register_udf(Arc::new(DateBin { name, signature: Signature::user_defined(Volatility::Immutable) }.into()))?;
+        state.register_udf(Arc::new(
+            DateBin { name, signature: Signature::user_defined(Volatility::Immutable) }.into(),
+        ))?;
     }
     Ok(())
 }
@@ -51,7 +53,9 @@ impl ScalarUDFImpl for DateBin {
         let in_utc = |unit| DataType::Timestamp(unit, Some(UTC.into()));
         let has_bounds = self.name == GAP_FILL_BUCKET;
         let time = match types.get(1).filter(|_| types.len() == 2 || types.len() == 3 + usize::from(has_bounds)) {
-            Some(DataType::Timestamp(unit, zone)) => DataType::Timestamp(TimeUnit::Microsecond.max(*unit), zone.clone()),
+            Some(DataType::Timestamp(unit, zone)) => {
+                DataType::Timestamp(TimeUnit::Microsecond.max(*unit), zone.clone())
+            }
             Some(DataType::Date32) => DataType::Timestamp(TimeUnit::Microsecond, None),
             Some(time) if !time.is_numeric() => in_utc(TimeUnit::Microsecond),
             _ => return plan_err!("expected an interval, a timestamp and optionally an origin"),
@@ -132,7 +136,11 @@ pub(crate) fn bucket_of(nanos: i128, width: IntervalMonthDayNano, unit: TimeUnit
     let start = match (width.months, fixed_width(width)) {
         (0, fixed @ 1..) if in_unit(fixed, unit).is_some() => Some(nanos - (nanos - WEEK_ORIGIN_NS).rem_euclid(fixed)),
         (months @ 1.., 0) => month_bucket(nanos, months),
-        _ => return exec_err!("the width of a bucket must be positive, and either months or a multiple of the time's unit"),
+        _ => {
+            return exec_err!(
+                "the width of a bucket must be positive, and either months or a multiple of the time's unit"
+            );
+        }
     };
     start.and_then(|start| in_unit(start, unit)).ok_or_else(|| exec_datafusion_err!("a bucket is out of range"))
 }

@@ -115,7 +115,8 @@ impl ScalarUDFImpl for DateDiff {
         };
         let starts = nanoseconds(&call.args[1].to_array(call.number_rows)?)?;
         let ends = nanoseconds(&call.args[2].to_array(call.number_rows)?)?;
-        let difference = |(start, end)| unit.between(start, end).ok_or_else(|| exec_datafusion_err!("overflow in date_diff"));
+        let difference =
+            |(start, end)| unit.between(start, end).ok_or_else(|| exec_datafusion_err!("overflow in date_diff"));
         let differences = starts.into_iter().zip(ends).map(|(start, end)| start.zip(end).map(difference).transpose());
         Ok(ColumnarValue::Array(Arc::new(differences.collect::<Result<Int64Array>>()?)))
     }

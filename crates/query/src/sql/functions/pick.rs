@@ -45,10 +45,10 @@ fn as_pick(mut call: AggregateFunction, schema: &DFSchema) -> Option<AggregateFu
     if !(is_first || call.func.name() == "last_value") || params.distinct || !(1..=2).contains(&params.order_by.len()) {
         return None;
     }
-    let keys = params.order_by.iter().map(|key| KeyOrder {
-        prefers_low: key.asc == is_first,
-        prefers_null: key.nulls_first == is_first,
-    });
+    let keys = params
+        .order_by
+        .iter()
+        .map(|key| KeyOrder { prefers_low: key.asc == is_first, prefers_null: key.nulls_first == is_first });
     let pick = Pick {
         keys: keys.collect(),
         ignores_nulls: params.null_treatment.take() == Some(NullTreatment::IgnoreNulls),
@@ -125,7 +125,9 @@ impl Picks {
     /// Returns the columns of the rows' candidates. A row that does not count has the key [`NONE`].
     fn candidates(&self, arguments: &[ArrayRef], filter: Option<&BooleanArray>) -> Result<[ScalarBuffer<i128>; 3]> {
         let replace_nulls = |array: &ArrayRef, values: ScalarBuffer<i128>, null: i128| match array.logical_nulls() {
-            Some(nulls) => values.iter().zip(&nulls).map(|(value, is_valid)| if is_valid { *value } else { null }).collect(),
+            Some(nulls) => {
+                values.iter().zip(&nulls).map(|(value, is_valid)| if is_valid { *value } else { null }).collect()
+            }
             None => values,
         };
         let mut keys = Vec::new();
@@ -179,7 +181,11 @@ impl GroupsAccumulator for Picks {
     }
 
     fn merge_batch(&mut self, states: &[ArrayRef], groups: &[usize], group_count: usize) -> Result<()> {
-        self.offer([0, 1, 2].map(|part| &states[part].as_primitive::<Decimal128Type>().values()[..]), groups, group_count);
+        self.offer(
+            [0, 1, 2].map(|part| &states[part].as_primitive::<Decimal128Type>().values()[..]),
+            groups,
+            group_count,
+        );
         Ok(())
     }
 

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use datafusion::error::Result;
 use datafusion::execution::{FunctionRegistry as _, SessionState};
 
-use super::{aggregates, arithmetic, averages, date_bin, date_diff, date_trunc, doubles, json, marks, named_cast, quantiles};
+use super::{
+    aggregates, arithmetic, averages, date_bin, date_diff, date_trunc, doubles, json, marks, named_cast, quantiles,
+};
 
 pub(crate) fn register_functions(state: &mut SessionState) -> Result<()> {
     // These produce Arrow types that the dialect has no rules for.

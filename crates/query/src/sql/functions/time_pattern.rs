@@ -58,7 +58,8 @@ pub(in crate::sql) fn chrono_format(pattern: Expr) -> Expr {
             Ok(ColumnarValue::Array(Arc::new(formats.collect::<Result<StringArray>>()?)))
         }
     };
-    let function = create_udf("time_pattern", vec![DataType::Utf8], DataType::Utf8, Volatility::Immutable, Arc::new(convert));
+    let function =
+        create_udf("time_pattern", vec![DataType::Utf8], DataType::Utf8, Volatility::Immutable, Arc::new(convert));
     function.call(vec![cast(pattern, DataType::Utf8)])
 }
 

@@ -26,7 +26,12 @@ pub(crate) fn widen(array: &ArrayRef) -> Result<ScalarBuffer<i128>> {
             let doubles = array.as_primitive::<Float64Type>().values().iter();
             doubles.map(|value| i128::from(flip(value.to_bits().cast_signed()))).collect()
         }
-        _ => cast(array, &DataType::Int64)?.as_primitive::<Int64Type>().values().iter().map(|it| i128::from(*it)).collect(),
+        _ => cast(array, &DataType::Int64)?
+            .as_primitive::<Int64Type>()
+            .values()
+            .iter()
+            .map(|it| i128::from(*it))
+            .collect(),
     })
 }
 
