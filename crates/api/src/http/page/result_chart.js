@@ -86,7 +86,7 @@ class ResultChart {
     const axis = { font: `11px ${themeValue("sans")}`, stroke: () => themeValue("faint"), ticks: { show: false } };
     const xTicks = {
       time: { values: timeTickLabels, size: 40 },
-      number: { values: numberTickLabels, size: 26 },
+      number: { values: numberTickLabels, size: 26, space: 130 },
       category: { incrs: [1, 2, 5, 10, 25], values: (plot, ticks) => ticks.map((x) => labels[x]?.slice(0, 14) ?? ""), size: 26 },
     }[scale];
     const paths = isCandles ? () => null : isBars ? uPlot.paths.bars({ size: [0.6, 60] }) : undefined;
@@ -101,7 +101,7 @@ class ResultChart {
       legend: { show: false }, cursor: { y: false, drag: { x: false, y: false }, points: { show: !isCandles && undefined } },
       tzDate: (seconds) => uPlot.tzDate(new Date(seconds * 1000), "Etc/UTC"),
       scales: {
-        x: { time: scale === "time", range: () => axisRange(first, last, last > first ? (last - first) / (xs.length - 1) : 1) },
+        x: { time: scale === "time", range: () => axisRange(first, last, last > first ? 0.6 * (last - first) / (xs.length - 1) : 1) },
         y: { range: yRange },
       },
       axes: [
