@@ -46,7 +46,7 @@ class Chart(SqlPage):
     def test_omissions_are_named(self):
         with self.page("/sql") as page:
             note = page.locator("#sql-chart-note")
-            self.show_result(page, "SELECT value / 8 AS x, 's' || value % 8 AS name, value AS y FROM range(16)")
+            self.show_result(page, "SELECT value / 8 AS x, 's' || (value % 8) AS name, value AS y FROM range(16)")
             expect(note).to_have_text("Not shown: s6, s7.")
             page.locator("#sql-group").select_option(label="s7")
             expect(page.locator("#sql-legend > span")).to_have_text(["1", "s7 15"])
