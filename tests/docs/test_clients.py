@@ -63,8 +63,8 @@ def test_readme_works_after_150_000_rows(tmp_path):
             if "endless" in block.attributes:
                 # Every subscriber must get as far as the second row that the README publishes.
                 block = dataclasses.replace(block, expected="…150002…XYZ…")
-            elif "streamcast-uring query" in block.code:
-                block = dataclasses.replace(block, expected="…ABC,10.50,100…OLD,1.00,…XYZ,7.25,40")
+            elif "psql" in block.code:
+                block = dataclasses.replace(block, expected="…ABC,10.50,10.50…OLD,1.00,…XYZ,7.25,10.50")
                 assert terminal.shell("streamcast-uring query --format csv 'SELECT count(*) AS n FROM trades'").split() == ["n", "150002"]
             terminal.run(block)
 

@@ -89,7 +89,7 @@ def test_an_exposed_address_needs_a_policy(tmp_path):
 REMOTE_CLIENT = """
 import psycopg
 from postgres.pg_broker import PgBroker
-with PgBroker(is_secured=True, host="0.0.0.0") as broker:
+with PgBroker("insecure = true", is_secured=True, host="0.0.0.0") as broker:
     for mode in ("require", "disable"):
         try:
             psycopg.connect(broker.url(), hostaddr="192.0.2.1", sslmode=mode, sslrootcert="absent").close()
@@ -105,7 +105,7 @@ def test_a_remote_client_needs_tls():
     if subprocess.run([*namespace, "ip link set lo up"], capture_output=True, check=False).returncode:
         pytest.skip("network namespaces or iproute2 are unavailable")
     client = f"import sys; sys.path = {sys.path!r}\n{REMOTE_CLIENT}"
-    lines = subprocess.run([*namespace, script, sys.executable, client], capture_output=True, text=True, check=True).stdout.splitlines()
+    lines = subprocess.run([*namespace, script, sys.executable, client], stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
     assert lines[0] == "accepted" and "TLS is required" in lines[1]
 
 

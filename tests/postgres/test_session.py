@@ -138,7 +138,7 @@ def test_malformed_and_oversized_messages_end_only_their_connection(broker):
             link.shutdown(socket.SHUT_WR)
             read_to_end(link)
     with broker.connect() as connection, pytest.raises(psycopg.OperationalError):
-        connection.execute(f"SELECT '{'x' * 300_000}'")
+        connection.execute(f"SELECT '{'x' * 3_000_000}'")
     with broker.connect() as connection:
         assert connection.execute("SELECT 1").fetchone() == (1,)
     assert "panicked" not in broker.log()

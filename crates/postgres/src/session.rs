@@ -90,10 +90,15 @@ impl Session {
     async fn serve(&mut self) -> Result<()> {
         self.greet()?;
         self.become_ready().await?;
+        let mut was_idle = true;
         loop {
             let idle = |_| PgError::fatal(IDLE_TIMEOUT, "the session was idle for too long");
             let request = timeout(MAX_IDLE_TIME, self.executor.connection.receive()).await.map_err(idle)??;
+            if was_idle {
+                self.executor.ignore_earlier_cancellations();
+            }
             let is_simple = matches!(request, Request::Query(_));
+            was_idle = is_simple || matches!(request, Request::Sync(_));
             let outcome = match request {
                 Request::Terminate(_) => return Ok(()),
                 Request::Sync(_) => self.become_ready().await,
@@ -132,9 +137,7 @@ impl Session {
             self.executor.end_transaction();
         }
         self.send(&Reply::ReadyForQuery(ReadyForQuery::new(self.executor.transaction)))?;
-        self.executor.connection.flush().await?;
-        self.executor.ignore_earlier_cancellations();
-        Ok(())
+        self.executor.connection.flush().await
     }
 
     async fn handle(&mut self, request: Request) -> Result<()> {

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
     Expr, FunctionArguments, GroupByExpr, Ident, JoinOperator, Query, Select, SelectItem, SetExpr, SetOperator,
-    TableFactor, Value, visit_expressions,
+    TableFactor, Value, visit_expressions, visit_expressions_mut,
 };
 
 use crate::error::QueryError;
@@ -43,8 +43,15 @@ fn has_no_input(select: &Select) -> bool {
 }
 
 /// Whether a `SELECT` aggregates without groups, so that it has a row even without input.
-fn has_one_row(select: &Select, is_aggregate: &dyn Fn(&str) -> bool) -> bool {
-    let found = visit_expressions(&select.projection, |expr| match expr {
+pub(super) fn has_one_row(select: &Select, is_aggregate: &dyn Fn(&str) -> bool) -> bool {
+    let mut projection = select.projection.clone();
+    let _: ControlFlow<()> = visit_expressions_mut(&mut projection, |expr| {
+        if matches!(expr, Expr::Subquery(_)) {
+            *expr = Expr::value(Value::Null);
+        }
+        ControlFlow::Continue(())
+    });
+    let found = visit_expressions(&projection, |expr| match expr {
         Expr::Function(call) if call.over.is_none() && is_aggregate(&function_name(call)) => ControlFlow::Break(()),
         _ => ControlFlow::Continue(()),
     });

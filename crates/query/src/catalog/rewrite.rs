@@ -4,12 +4,12 @@ use std::ops::ControlFlow;
 
 use datafusion::common::TableReference;
 use datafusion::sql::sqlparser::ast::{
-    ArrayElemTypeDef, BinaryOperator, DataType, Expr, Function, Ident, ObjectName, Query, Statement, TableAlias,
-    TableFactor, Value, VisitMut as _, VisitorMut,
+    ArrayElemTypeDef, BinaryOperator, DataType, Expr, Function, Ident, ObjectName, Query, SelectItem, SetExpr,
+    Statement, TableAlias, TableFactor, Value, VisitMut as _, VisitorMut,
 };
 
 use super::base_tables::Catalog;
-use super::empty::{remove_empty_selects, value_of_empty};
+use super::empty::{has_one_row, remove_empty_selects, value_of_empty};
 use super::functions::CATALOG_MACROS;
 use super::views::definition;
 use crate::error::QueryError;
@@ -147,6 +147,7 @@ impl CatalogRewriter<'_> {
             {
                 *expr = (**value).clone();
             }
+            Expr::Subquery(query) if self.has_views => self.aggregate_lookup(query),
             Expr::BinaryOp { left, op, right } => replace_operator(left, op, right),
             Expr::Cast { expr: value, data_type, .. } => {
                 if let Some(replacement) = self.replace_cast(value, data_type)? {
@@ -161,6 +162,19 @@ impl CatalogRewriter<'_> {
             _ => {}
         }
         Ok(())
+    }
+
+    /// The planner takes a correlated subquery only if it aggregates. A lookup by OID has at most one row anyway.
+    fn aggregate_lookup(&self, query: &mut Query) {
+        if let SetExpr::Select(select) = &mut *query.body
+            && let Some(Expr::BinaryOp { left, op: BinaryOperator::Eq, right }) = &select.selection
+            && [left, right].iter().any(|operand| column_name(operand) == Some("oid"))
+            && !has_one_row(select, self.is_aggregate)
+            && let [SelectItem::UnnamedExpr(value) | SelectItem::ExprWithAlias { expr: value, .. }] =
+                &mut select.projection[..]
+        {
+            *value = call("max", [value.clone()]);
+        }
     }
 
     fn replace_call(&self, function: &mut Function) -> Result<Option<Expr>, QueryError> {
@@ -199,6 +213,11 @@ impl CatalogRewriter<'_> {
                     .ok_or_else(|| QueryError::UnknownTable(relation.to_owned()))?;
                 return Ok(Some(number(Some(oid))));
             }
+            // A parameter that is not bound yet must not be taken for a number.
+            ("regclass", None) if matches!(value, Expr::Value(literal) if matches!(literal.value, Value::Placeholder(_))) =>
+            {
+                return Ok(Some(number(None)));
+            }
             ("regtype", Some(name)) => return Ok(Some(number(PgType::from_name(name).map(|it| it.oid().into())))),
             ("regtype", None) => return Ok(Some(call("format_type", [value.clone(), number(None)]))),
             ("regproc", Some(routine)) => return Ok(Some(string(routine))),
@@ -212,6 +231,14 @@ impl CatalogRewriter<'_> {
     }
 }
 
+fn column_name(expr: &Expr) -> Option<&str> {
+    match expr {
+        Expr::CompoundIdentifier(parts) => parts.last().map(|name| name.value.as_str()),
+        Expr::Identifier(name) => Some(&name.value),
+        _ => None,
+    }
+}
+
 fn replace_operator(left: &Expr, operator: &mut BinaryOperator, right: &mut Expr) {
     if let BinaryOperator::PGCustomBinaryOperator(parts) = operator {
         *operator = match parts.last().map(String::as_str) {
@@ -222,12 +249,7 @@ fn replace_operator(left: &Expr, operator: &mut BinaryOperator, right: &mut Expr
         };
     }
     // The routines of a type are text here. In PostgreSQL they are also OIDs, of which 0 stands for none.
-    let column = match left {
-        Expr::CompoundIdentifier(parts) => parts.last(),
-        Expr::Identifier(name) => Some(name),
-        _ => None,
-    };
-    if column.is_some_and(|name| matches!(name.value.as_str(), "typreceive" | "typsend")) && *right == number(Some(0)) {
+    if matches!(column_name(left), Some("typreceive" | "typsend")) && *right == number(Some(0)) {
         *right = string("-");
     }
 }

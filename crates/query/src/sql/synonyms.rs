@@ -3,15 +3,26 @@
 use datafusion::execution::SessionState;
 use datafusion::sql::sqlparser::ast::helpers::attached_token::AttachedToken;
 use datafusion::sql::sqlparser::ast::{
-    AccessExpr, BinaryOperator, CaseWhen, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, Ident,
-    Interval, NullTreatment, Subscript, UnaryOperator, Value,
+    AccessExpr, BinaryOperator, CaseWhen, DataType, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments,
+    Ident, Interval, NullTreatment, Subscript, UnaryOperator, Value,
 };
 
 use super::functions::NEGATE;
+use super::macros::text;
 use super::names::call;
 
 fn take(expr: &mut Expr) -> Expr {
     std::mem::replace(expr, Expr::value(Value::Null))
+}
+
+/// Turns a word such as `-1:30` or `0:00:01.5` of an interval into numbers with units.
+fn spell_out_clock(word: &str) -> String {
+    if !(1..=2).contains(&word.matches(':').count()) {
+        return word.to_owned();
+    }
+    let sign = if word.starts_with('-') { "-" } else { "" };
+    let parts = word.trim_start_matches(['-', '+']).split(':').zip(["hours", "minutes", "seconds"]);
+    parts.map(|(number, unit)| format!("{sign}{number} {unit}")).collect::<Vec<_>>().join(" ")
 }
 
 pub(super) fn replace_synonym(expr: &mut Expr, state: &SessionState) {
@@ -45,6 +56,13 @@ pub(super) fn replace_synonym(expr: &mut Expr, state: &SessionState) {
                 && let Value::Number(number, _) = &literal.value
             {
                 literal.value = Value::SingleQuotedString(number.clone());
+            }
+        }
+        Expr::Interval(Interval { value, .. })
+        | Expr::Cast { expr: value, data_type: DataType::Interval { .. }, .. } => {
+            if let Some(span) = text(value).filter(|span| span.contains(':')) {
+                let words: Vec<String> = span.split(' ').map(spell_out_clock).collect();
+                **value = Expr::value(Value::SingleQuotedString(words.join(" ")));
             }
         }
         Expr::AtTimeZone { time_zone, .. } => {
