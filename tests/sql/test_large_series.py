@@ -1,4 +1,4 @@
-"""As-of joins and windows over more rows than fit the memory limit, compared with Polars."""
+"""As-of joins, windows and bars over more rows than fit the memory limit, compared with Polars."""
 
 import numpy as np
 import polars as pl
@@ -78,6 +78,21 @@ def test_a_window_has_the_same_rows_whether_or_not_its_keys_fit(market, key):
     rows = by_time(frames["trades"].head(1_000_000)).with_columns(key=pl.sql_expr(key))
     expected = rows.select("id", before=pl.col("id").shift().over("key"), total=pl.col("id").rolling_sum(3, min_samples=1).over("key"))
     assert found.drop("spread").equals(expected.sort("id"))
+
+
+#: The second key becomes too wide for the memory limit after the first minute.
+@pytest.mark.parametrize("key", ["symbol", "CASE WHEN id < 70000 THEN symbol ELSE id || repeat(note, 8) END"])
+@pytest.mark.parametrize("seconds", [1, 60])
+def test_bars_have_the_same_rows_whether_or_not_their_keys_fit(market, key, seconds):
+    broker, frames = market
+    bars = f"""SELECT time_bucket('{seconds} seconds', time) AS bar, {key} AS key, first(id, time) AS open, last(id, time) AS close,
+               count(*) AS n FROM trades WHERE id < 400000 GROUP BY 1, 2 ORDER BY 1, 2"""
+    assert "KeyedAggregateExec" in broker.rows(f"EXPLAIN {bars}")[-1][1]
+    rows = by_time(frames["trades"].head(400_000)).with_columns(bar=pl.col("time") // (seconds * 1_000_000))
+    if key != "symbol":
+        rows = rows.with_columns(symbol=pl.when(pl.col("id") < 70_000).then("symbol").otherwise(pl.concat_str("id", *["note"] * 8)))
+    expected = rows.group_by("bar", key="symbol").agg(open=pl.col("id").first(), close=pl.col("id").last(), n=pl.len().cast(pl.Int64))
+    assert query(broker, bars).drop("bar").equals(expected.sort("bar", "key").drop("bar"))
 
 
 @pytest.mark.parametrize("stream", ["quotes", "shuffled"])

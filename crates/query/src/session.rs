@@ -174,7 +174,7 @@ async fn start(
     let plan = sql::break_ties(state.optimize(plan)?, &mut offsets)?;
     let mut plan = series::lower_as_of_joins(plan, &mut offsets, is_optimized)?;
     if is_optimized {
-        plan = series::use_time_order(sql::use_fast_picks(plan)?)?;
+        plan = series::use_time_order(sql::use_fast_picks(plan)?, state.config().target_partitions())?;
     }
     if series::has_ordered_scan(&plan)? {
         state.config_mut().options_mut().optimizer.enable_round_robin_repartition = false;

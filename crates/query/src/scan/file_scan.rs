@@ -1,11 +1,12 @@
 //! Reads the matching row groups of one Parquet file.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use arrow::array::{ArrayRef, AsArray as _, BooleanArray, RecordBatch};
+use arrow::array::{ArrayRef, AsArray as _, BooleanArray, Int64Array, RecordBatch};
 use arrow::compute::{and, cast, filter_record_batch};
 use arrow::datatypes::{DataType, Field, Fields, Int64Type, Schema};
 use datafusion::datasource::physical_plan::parquet::RowGroupAccess;
@@ -97,6 +98,8 @@ struct FileScan {
     /// The rows to read of each row group. Empty until the first group is read.
     access: Vec<RowGroupAccess>,
     current: Option<ParquetRecordBatchStream<FileReader>>,
+    /// The offsets of the rows that `current` has yet to return, if they are computed instead of decoded.
+    computed_offsets: Option<VecDeque<Range<i64>>>,
 }
 
 impl FileScan {
@@ -140,14 +143,20 @@ impl FileScan {
         decoded.sort_unstable();
         decoded.dedup();
         let group_count = metadata.num_row_groups();
+        let groups = group_count * part / parts..group_count * (part + 1) / parts;
+        let mut layouts = groups.clone().map(|group| RowGroupLayout::new(metadata, group));
+        let computes_offsets = roots[OFFSET_INDEX] == Some(0)
+            && matches!(decoded[..], [0, _, ..])
+            && layouts.all(|layout| layout.first_consecutive_offset().is_some());
         Ok(Self {
+            computed_offsets: computes_offsets.then(VecDeque::new),
             statistics_schema: Schema::new(Fields::from(statistics_fields)),
             positions: roots.iter().map(|root| decoded.binary_search(root.as_ref()?).ok()).collect(),
             entry_position: entry_root.and_then(|root| decoded.binary_search(&root).ok()),
             decoded,
             filters_offsets,
             filters_stamps,
-            groups: group_count * part / parts..group_count * (part + 1) / parts,
+            groups,
             rows: unit.rows.clone(),
             pruner: scan.pruner(),
             access: Vec::new(),
@@ -194,7 +203,8 @@ impl FileScan {
             self.footer.verified[group].store(true, Relaxed);
             reader = buffered;
         }
-        let projection = ProjectionMask::roots(metadata.parquet_schema(), self.decoded.iter().copied());
+        let decoded = self.decoded.iter().skip(self.computed_offsets.is_some().into());
+        let projection = ProjectionMask::roots(metadata.parquet_schema(), decoded.copied());
         let batch_rows = (MAX_BATCH_BYTES / layout.row_bytes().max(1)).clamp(1, MAX_BATCH_ROWS);
         let mut builder = ParquetRecordBatchStreamBuilder::new_with_metadata(reader, metadata.clone())
             .with_row_groups(vec![group])
@@ -208,6 +218,9 @@ impl FileScan {
             (RowGroupAccess::Selection(matching), None) if layout.can_skip_rows() => Some(matching.clone()),
             (_, wanted) => wanted,
         };
+        if let (Some(offsets), Some(first)) = (&mut self.computed_offsets, layout.first_consecutive_offset()) {
+            *offsets = selected_offsets(first..first + group_rows as i64, selection.as_ref());
+        }
         if let Some(selection) = selection {
             builder = builder.with_row_selection(selection);
         }
@@ -215,7 +228,12 @@ impl FileScan {
     }
 
     /// Removes the hidden rows of a decoded batch, and converts it to the projection's columns.
-    fn convert(&self, mut batch: RecordBatch) -> Result<RecordBatch> {
+    fn convert(&mut self, mut batch: RecordBatch) -> Result<RecordBatch> {
+        if let Some(ranges) = &mut self.computed_offsets {
+            let offsets: ArrayRef = Arc::new(take_offsets(ranges, batch.num_rows()));
+            batch =
+                RecordBatch::try_from_iter([&offsets].into_iter().chain(batch.columns()).map(|it| ("", it.clone())))?;
+        }
         let table = &self.scan.table;
         let column =
             |batch: &RecordBatch, column: usize| self.positions[column].map(|index| batch.column(index).clone());
@@ -233,6 +251,32 @@ impl FileScan {
         let entries = self.entry_position.map(|index| batch.column(index));
         Ok(self.scan.batch(batch.num_rows(), entries, |index| column(&batch, index))?)
     }
+}
+
+/// Returns the parts of a row group's `offsets` that `selection` reads.
+fn selected_offsets(mut offsets: Range<i64>, selection: Option<&RowSelection>) -> VecDeque<Range<i64>> {
+    let Some(selection) = selection else { return [offsets].into() };
+    let ranges = selection.iter().filter_map(|selector| {
+        let start = offsets.start;
+        offsets.start += selector.row_count as i64;
+        (!selector.skip).then_some(start..offsets.start)
+    });
+    ranges.collect()
+}
+
+/// Removes the first `count` offsets of `ranges`.
+fn take_offsets(ranges: &mut VecDeque<Range<i64>>, count: usize) -> Int64Array {
+    let mut offsets = Vec::with_capacity(count);
+    while offsets.len() < count
+        && let Some(range) = ranges.pop_front()
+    {
+        let end = range.end.min(range.start + (count - offsets.len()) as i64);
+        offsets.extend(range.start..end);
+        if end < range.end {
+            ranges.push_front(end..range.end);
+        }
+    }
+    offsets.into()
 }
 
 fn test_integers(array: &ArrayRef, test: impl Fn(i64) -> bool) -> Result<BooleanArray> {

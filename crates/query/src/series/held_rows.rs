@@ -57,12 +57,7 @@ impl HeldRows {
 
     /// Frees the rows that are in no slot. Positions outside the slots become invalid.
     pub(super) fn compact(&mut self) -> Result<()> {
-        let mut kept = self.gather(&self.slots)?;
-        for array in &mut kept {
-            if let Some(views) = array.as_string_view_opt() {
-                *array = Arc::new(views.gc());
-            }
-        }
+        let kept: Vec<ArrayRef> = self.gather(&self.slots)?.into_iter().map(detach).collect();
         self.columns.iter_mut().for_each(|arrays| arrays.truncate(1));
         self.batches = 1;
         self.bytes = 0;
@@ -76,5 +71,13 @@ impl HeldRows {
 
     pub(super) fn size_bytes(&self) -> usize {
         self.bytes + self.slots.capacity() * size_of::<RowPosition>()
+    }
+}
+
+/// Returns `array` without references to the text of other rows.
+pub(super) fn detach(array: ArrayRef) -> ArrayRef {
+    match array.as_string_view_opt() {
+        Some(views) => Arc::new(views.gc()),
+        None => array,
     }
 }

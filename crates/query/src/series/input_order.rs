@@ -2,19 +2,17 @@
 
 use std::sync::Arc;
 
-use arrow::datatypes::{DataType, IntervalMonthDayNano};
+use arrow::datatypes::DataType;
 use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{DFSchema, ScalarValue};
 use datafusion::datasource::{provider_as_source, source_as_provider};
 use datafusion::error::Result;
-use datafusion::logical_expr::{Aggregate, Expr, ExprSchemable as _, LogicalPlan, Operator, Sort, SortExpr, TableScan};
+use datafusion::logical_expr::{Expr, ExprSchemable as _, LogicalPlan, Operator, Sort, SortExpr, TableScan};
 
+use super::aggregate_plan::keyed_aggregate;
 use super::operator::{SeriesKind, SeriesNode};
 use super::window_plan::keyed_window;
 use crate::scan::{OFFSET_INDEX, ScanOrder, StreamTable, is_time};
-
-/// Bins up to this width make so many groups that it pays to finish them one after the other.
-const MAX_ORDERED_BIN_NS: i64 = 60_000_000_000;
 
 /// A requested order, with nulls last.
 #[derive(Clone)]
@@ -40,23 +38,19 @@ impl Ordering {
 }
 
 /// Replaces the sorts, windows and aggregations by time of an optimized plan with faster equivalents.
-pub(crate) fn use_time_order(plan: LogicalPlan) -> Result<LogicalPlan> {
+pub(crate) fn use_time_order(plan: LogicalPlan, threads: usize) -> Result<LogicalPlan> {
     let rewritten = plan.transform_down_with_subqueries(|node| {
-        let replacement = match &node {
-            LogicalPlan::Window(window) => {
-                if let Some(keyed) = keyed_window(window, None)? {
-                    // The fallback inside it must stay as it is.
-                    return Ok(Transformed::new(keyed, true, TreeNodeRecursion::Jump));
-                }
-                None
-            }
+        let keyed = match &node {
+            LogicalPlan::Window(window) => keyed_window(window, None)?,
+            LogicalPlan::Aggregate(aggregate) => keyed_aggregate(aggregate, threads)?,
             LogicalPlan::Sort(Sort { expr, input, fetch: None }) if expr.len() <= 2 => {
-                Ordering::of(expr, input.schema()).map(|ordering| in_order(input, ordering)).transpose()?.flatten()
+                let ordered = Ordering::of(expr, input.schema()).map(|ordering| in_order(input, ordering));
+                return Ok(ordered.transpose()?.flatten().map_or(Transformed::no(node), Transformed::yes));
             }
-            LogicalPlan::Aggregate(aggregate) => ordered_aggregate(aggregate)?,
             _ => None,
         };
-        Ok(replacement.map_or(Transformed::no(node), Transformed::yes))
+        // The fallback inside a keyed operator must stay as it is.
+        Ok(keyed.map_or(Transformed::no(node), |keyed| Transformed::new(keyed, true, TreeNodeRecursion::Jump)))
     })?;
     Ok(rewritten.data)
 }
@@ -75,29 +69,6 @@ pub(crate) fn has_ordered_scan(plan: &LogicalPlan) -> Result<bool> {
 
 fn stream_table(scan: &TableScan) -> Option<StreamTable> {
     source_as_provider(&scan.source).ok()?.downcast_ref::<StreamTable>().cloned()
-}
-
-/// DataFusion sees the scan's order, and returns the groups of each bin as soon as the next one begins.
-fn ordered_aggregate(aggregate: &Aggregate) -> Result<Option<LogicalPlan>> {
-    let Some(time) = aggregate.group_expr.iter().find_map(narrowly_binned_time) else { return Ok(None) };
-    let ordering = Ordering { keys: vec![time], is_descending: false, through_windows: false };
-    let Some(input) = in_order(&aggregate.input, ordering)? else { return Ok(None) };
-    let mut ordered = aggregate.clone();
-    ordered.input = Arc::new(input);
-    Ok(Some(LogicalPlan::Aggregate(ordered)))
-}
-
-fn narrowly_binned_time(key: &Expr) -> Option<Expr> {
-    let Expr::ScalarFunction(call) = key.clone().unalias() else { return None };
-    let is_narrow = match (call.name(), call.args.first()?.as_literal()?) {
-        ("date_trunc", unit) => matches!(unit.try_as_str()??, "second" | "minute"),
-        (
-            "date_bin" | "time_bucket" | super::GAP_FILL_BUCKET,
-            ScalarValue::IntervalMonthDayNano(Some(IntervalMonthDayNano { months: 0, days: 0, nanoseconds })),
-        ) => *nanoseconds <= MAX_ORDERED_BIN_NS,
-        _ => false,
-    };
-    call.args.get(1).filter(|_| is_narrow).cloned()
 }
 
 /// Returns a plan with the rows of `plan` in the given order, if that needs no sort.
@@ -127,7 +98,7 @@ pub(super) fn in_order(plan: &LogicalPlan, mut ordering: Ordering) -> Result<Opt
             let operator = SeriesNode::of(plan).filter(|node| match node.kind {
                 SeriesKind::AsOfJoin(_) => true,
                 SeriesKind::KeyedWindow(_) => node.inputs.len() == 1,
-                SeriesKind::GapFill(_) => false,
+                SeriesKind::KeyedAggregate(_) | SeriesKind::GapFill(_) => false,
             });
             let Some(left) = operator.map(|node| &node.inputs[0]).filter(|left| left.sort_by.is_empty()) else {
                 return Ok(None);

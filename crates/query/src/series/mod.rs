@@ -1,15 +1,18 @@
-//! Operators for time series: as-of joins, gap filling, and windows that need no sort.
+//! Operators for time series: as-of joins, gap filling, and windows and aggregations that need no sort.
 //!
 //! Streams are nearly in time order and have few keys. These operators therefore read their input in time order, which
 //! a scan provides cheaply, and keep a little state for each key.
 
+mod aggregate_plan;
 mod as_of;
 mod as_of_merge;
+mod fallback;
 mod frames;
 mod gap_fill;
 mod gap_rows;
 mod held_rows;
 mod input_order;
+mod keyed_aggregate;
 mod keyed_window;
 mod keys;
 mod operator;

@@ -5,15 +5,20 @@ use std::fmt;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions};
+use arrow::compute::SortOptions;
 use arrow::datatypes::SchemaRef;
 use datafusion::common::tree_node::TreeNodeRecursion;
-use datafusion::common::{DFSchemaRef, internal_datafusion_err};
+use datafusion::common::{DFSchemaRef, Statistics, internal_datafusion_err};
 use datafusion::error::{DataFusionError, Result};
 use datafusion::execution::memory_pool::{MemoryConsumer, MemoryReservation};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::logical_expr::{Expr, Extension, LogicalPlan, SortExpr, UserDefinedLogicalNodeCore};
-use datafusion::physical_expr::{Distribution, EquivalenceProperties, LexOrdering, OrderingRequirements};
+use datafusion::physical_expr::expressions::Column;
+use datafusion::physical_expr::{
+    Distribution, EquivalenceProperties, LexOrdering, OrderingRequirements, PhysicalSortExpr,
+};
 use datafusion::physical_plan::execution_plan::{Boundedness, EmissionType, apply_expression_roots};
+use datafusion::physical_plan::statistics::{ChildStats, StatisticsArgs};
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::{
     DisplayAs, DisplayFormatType, ExecutionPlan, InputDistributionRequirements, Partitioning, PhysicalExpr,
@@ -21,16 +26,21 @@ use datafusion::physical_plan::{
 };
 use futures_util::stream;
 
+use super::aggregate_plan::AggregateSpec;
 use super::as_of::AsOfSpec;
+use super::fallback::WithFallback;
 use super::gap_fill::GapFillSpec;
+use super::keyed_aggregate::KeyedAggregate;
+use super::keyed_window::KeyedWindow;
 use super::window_plan::WindowSpec;
-use super::{as_of_merge, gap_rows, keyed_window};
+use super::{as_of_merge, gap_rows};
 
 /// The work of an operator. Each kind documents the layout of its expressions.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum SeriesKind {
     AsOfJoin(AsOfSpec),
     KeyedWindow(WindowSpec),
+    KeyedAggregate(AggregateSpec),
     GapFill(GapFillSpec),
 }
 
@@ -39,6 +49,7 @@ impl SeriesKind {
         match self {
             Self::AsOfJoin(_) => "AsOfJoinExec",
             Self::KeyedWindow(_) => "KeyedWindowExec",
+            Self::KeyedAggregate(_) => "KeyedAggregateExec",
             Self::GapFill(_) => "GapFillExec",
         }
     }
@@ -175,7 +186,14 @@ pub(super) struct SeriesExec {
 
 impl SeriesExec {
     pub(super) fn new(kind: SeriesKind, inputs: Vec<PhysicalInput>, schema: SchemaRef) -> Self {
-        let equivalences = EquivalenceProperties::new(schema);
+        let sort_columns = if let SeriesKind::KeyedAggregate(spec) = &kind { spec.sort_columns() } else { Vec::new() };
+        let sort_keys = sort_columns.into_iter().map(|index| {
+            PhysicalSortExpr::new(
+                Arc::new(Column::new(schema.field(index).name(), index)),
+                SortOptions::new(false, false),
+            )
+        });
+        let equivalences = EquivalenceProperties::new_with_orderings(schema.clone(), LexOrdering::new(sort_keys));
         let partitioning = Partitioning::UnknownPartitioning(1);
         let properties =
             PlanProperties::new(equivalences, partitioning, EmissionType::Incremental, Boundedness::Bounded);
@@ -200,6 +218,18 @@ impl ExecutionPlan for SeriesExec {
 
     fn children(&self) -> Vec<&Arc<dyn ExecutionPlan>> {
         self.inputs.iter().map(|input| &input.plan).collect()
+    }
+
+    fn child_stats_requests(&self, _: Option<usize>) -> Vec<ChildStats> {
+        self.inputs.iter().map(|_| ChildStats::At(None)).collect()
+    }
+
+    /// A keyed operator has the same result as its fallback.
+    fn statistics_from_inputs(&self, inputs: &[Arc<Statistics>], _: &StatisticsArgs) -> Result<Arc<Statistics>> {
+        Ok(match (&self.kind, inputs) {
+            (SeriesKind::KeyedWindow(_) | SeriesKind::KeyedAggregate(_), [_, fallback]) => fallback.clone(),
+            _ => Arc::new(Statistics::new_unknown(&self.schema())),
+        })
     }
 
     fn input_distribution_requirements(&self) -> InputDistributionRequirements {
@@ -232,7 +262,13 @@ impl ExecutionPlan for SeriesExec {
         let execution = Execution { inputs: self.inputs.clone(), schema: schema.clone(), reservation, context };
         Ok(match &self.kind {
             SeriesKind::AsOfJoin(spec) => as_of_merge::AsOfMerge::new(spec.clone(), execution)?.into_stream(schema),
-            SeriesKind::KeyedWindow(spec) => keyed_window::KeyedWindow::new(spec, execution)?.into_stream(schema),
+            SeriesKind::KeyedWindow(spec) => {
+                WithFallback::new(KeyedWindow::new(spec, &execution)?, execution, spec.is_descending)
+                    .into_stream(schema)
+            }
+            SeriesKind::KeyedAggregate(spec) => {
+                WithFallback::new(KeyedAggregate::new(spec, &execution)?, execution, false).into_stream(schema)
+            }
             SeriesKind::GapFill(spec) => gap_rows::GapFiller::new(spec.clone(), execution).into_stream(schema),
         })
     }

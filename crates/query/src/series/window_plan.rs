@@ -16,8 +16,7 @@ const MAX_LAG_ROWS: i64 = 1024;
 
 /// The expressions of the first input are the time, the partition keys, and the arguments of each call.
 ///
-/// A second input, if there is one, is DataFusion's plan of the same window, with the time as its expression. It takes
-/// over if the state of the keys exceeds the memory limit.
+/// A second input, if there is one, is the [fallback](super::fallback).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct WindowSpec {
     pub(super) is_descending: bool,

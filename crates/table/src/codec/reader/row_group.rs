@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use parquet::file::metadata::ParquetMetaData;
+use parquet::file::metadata::{ParquetMetaData, RowGroupMetaData};
+use parquet::file::statistics::Statistics;
 
 use super::plan;
 use crate::codec::integrity::checksum;
@@ -14,6 +15,7 @@ pub struct RowGroupLayout {
     checksum: Option<(Range<u64>, Option<u32>)>,
     row_bytes: u64,
     can_skip_rows: bool,
+    first_consecutive_offset: Option<i64>,
 }
 
 impl RowGroupLayout {
@@ -30,6 +32,7 @@ impl RowGroupLayout {
             checksum: range.zip(expected),
             row_bytes: plan::arrow_bytes(group_metadata) / group_metadata.num_rows().unsigned_abs().max(1),
             can_skip_rows: plan::can_skip(metadata, group),
+            first_consecutive_offset: expected.and_then(|_| first_consecutive_offset(group_metadata)),
         }
     }
 
@@ -56,4 +59,17 @@ impl RowGroupLayout {
     pub fn can_skip_rows(&self) -> bool {
         self.can_skip_rows
     }
+
+    /// Returns the offset of the first row, if each further row is known to have the next offset.
+    #[must_use]
+    pub fn first_consecutive_offset(&self) -> Option<i64> {
+        self.first_consecutive_offset
+    }
+}
+
+/// `group` must have a checksum. Such a row group either declares its sort columns or has ascending offsets.
+fn first_consecutive_offset(group: &RowGroupMetaData) -> Option<i64> {
+    let Statistics::Int64(offsets) = group.columns().first()?.statistics()? else { return None };
+    let (first, last) = (*offsets.min_opt()?, *offsets.max_opt()?);
+    (group.sorting_columns().is_none() && last.checked_sub(first)? == group.num_rows() - 1).then_some(first)
 }
