@@ -50,6 +50,7 @@ def test_a_stream_without_a_grant_is_neither_listed_nor_readable(broker):
             text = str(connection.execute(f"SELECT * FROM {table}").fetchall())
             assert "secret" not in text and "hidden" not in text, table
         assert connection.execute("SELECT relname, to_regclass('secret') FROM pg_class").fetchall() == [("trades", None)]
+        assert '"status":403' not in broker.log(), "a listing is no refused read"
         for sql in ["SELECT * FROM {}", "SELECT * FROM public.{}", "COPY {} TO STDOUT", "SELECT '{}'::regclass", "DESCRIBE {}"]:
             messages = set()
             for name in ("secret", "absent"):
@@ -57,6 +58,7 @@ def test_a_stream_without_a_grant_is_neither_listed_nor_readable(broker):
                     connection.execute(sql.format(name))
                 messages.add(str(failure.value).replace(name, ""))
             assert len(messages) == 1
+    until(lambda: '"resource":"secret","status":403' in broker.log(), "no audit line")
 
 
 def test_a_change_of_the_policy_applies_to_an_open_session():

@@ -71,6 +71,8 @@ impl Default for QueryLimits {
     }
 }
 
+type StreamCheck = Arc<dyn Fn(&str, bool) -> bool + Send + Sync>;
+
 /// One SQL statement and its options.
 #[derive(Clone)]
 pub struct QueryRequest {
@@ -92,7 +94,8 @@ pub struct QueryRequest {
     /// SQL condition that narrows every table to the rows that satisfy it. Unlike `sql`, it must be trusted text.
     pub row_condition: Option<String>,
     /// Returns whether the caller may read the stream of the given name, which need not exist.
-    pub may_read: Arc<dyn Fn(&str) -> bool + Send + Sync>,
+    /// The flag is false if the engine only lists or resolves names.
+    pub may_read: StreamCheck,
 }
 
 impl QueryRequest {
@@ -107,7 +110,7 @@ impl QueryRequest {
             as_of_offset: None,
             as_of_ts_us: None,
             row_condition: None,
-            may_read: Arc::new(|_| true),
+            may_read: Arc::new(|_, _| true),
         }
     }
 }

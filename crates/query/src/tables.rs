@@ -34,7 +34,7 @@ pub(crate) async fn readable_streams(
 ) -> Result<Vec<String>, QueryError> {
     let mut names = Vec::new();
     for stream in source.stream_names().await? {
-        if (request.may_read)(&stream) && source.has_table(&stream).await? {
+        if (request.may_read)(&stream, false) && source.has_table(&stream).await? {
             names.push(stream);
         }
     }
@@ -56,6 +56,9 @@ impl QueryTables {
             // An unknown name may be a common table expression in another case, so errors are reported later.
             match stream_name(&reference).and_then(|name| resolve_stream(name, &names, request).ok()) {
                 Some(stream) if tables.find(&stream).is_none() => {
+                    if !(request.may_read)(&stream, true) {
+                        return Err(QueryError::Forbidden(stream));
+                    }
                     let table = StreamTable::new(&stream, source.snapshot(&stream).await?, request, files.clone())?;
                     tables.streams.push(Arc::new(table));
                 }
@@ -105,6 +108,10 @@ impl QueryTables {
                 _ if reference.schema().is_some() => return Err(QueryError::UnknownTable(reference.to_string())),
                 _ if self.reads_catalog && is_base_table(name) => self.catalog.table(name),
                 Err(_) if state.table_functions().contains_key(name) => continue,
+                // This check records the refusal.
+                Err(QueryError::Forbidden(name)) if !(request.may_read)(&name, true) => {
+                    return Err(QueryError::Forbidden(name));
+                }
                 resolved => match self.find(&resolved?) {
                     Some(table) => narrow(state, table.clone(), request.row_condition.as_deref()),
                     None => continue,
@@ -136,12 +143,13 @@ fn table_references(state: &SessionState, statement: &Statement) -> Result<Vec<T
 /// Finds the readable stream called `name`, ignoring case if there is no exact match. The error does not depend on
 /// the existence of streams that the caller may not read.
 fn resolve_stream(name: &str, streams: &[String], request: &QueryRequest) -> Result<String, QueryError> {
-    let similar = streams.iter().filter(|stream| stream.eq_ignore_ascii_case(name) && (request.may_read)(stream));
+    let similar =
+        streams.iter().filter(|stream| stream.eq_ignore_ascii_case(name) && (request.may_read)(stream, false));
     let similar: Vec<&String> = similar.collect();
     match similar[..] {
         _ if similar.iter().any(|stream| *stream == name) => Ok(name.to_owned()),
         [only] => Ok(only.clone()),
-        _ if (request.may_read)(name) => Err(QueryError::UnknownTable(name.to_owned())),
+        _ if (request.may_read)(name, false) => Err(QueryError::UnknownTable(name.to_owned())),
         _ => Err(QueryError::Forbidden(name.to_owned())),
     }
 }

@@ -137,10 +137,12 @@ struct QueryAccess {
 }
 
 impl QueryAccess {
-    fn grant(&self, stream: &str) -> bool {
+    fn grant(&self, stream: &str, is_read: bool) -> bool {
         let is_allowed = self.caller.allows(AuthAction::DataRead, AuthResource::Stream(stream))
             && self.caller.still_allows(AuthAction::DataRead, stream);
-        self.caller.log_query(stream, is_allowed);
+        if is_read {
+            self.caller.log_query(stream, is_allowed);
+        }
         if is_allowed {
             self.streams.lock().unwrap_or_else(PoisonError::into_inner).insert(stream.to_owned());
         }
@@ -178,7 +180,8 @@ impl SupervisedQuery {
         let accept = if request.method() == Method::GET { format!("{accept}, text/csv") } else { accept.to_owned() };
         let request = read_request(request).await?;
         let access = self.access.clone();
-        let may_read: StreamReadCheck = Arc::new(move |stream| access.as_ref().is_none_or(|it| it.grant(stream)));
+        let may_read: StreamReadCheck =
+            Arc::new(move |stream, is_read| access.as_ref().is_none_or(|it| it.grant(stream, is_read)));
         let account = self.access.as_ref().and_then(|access| access.caller.quota_account());
         let share = PoolShare::new(account.as_ref(), SharedPool::Queries, service.stats().max_running);
         let share = wait_for_share(share, 1, MAX_SHARE_WAIT)

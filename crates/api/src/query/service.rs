@@ -34,8 +34,9 @@ pub struct SqlRequest {
     pub as_of_time: Option<String>,
 }
 
-/// Decides whether the caller of a query may read the stream with the given name.
-pub type StreamReadCheck = Arc<dyn Fn(&str) -> bool + Send + Sync>;
+/// Decides whether the caller of a query may read the stream with the given name. The flag is true if the query is about
+/// to read it, which is audited, and false if it only lists or resolves names.
+pub type StreamReadCheck = Arc<dyn Fn(&str, bool) -> bool + Send + Sync>;
 
 /// The sender of a query.
 pub struct SqlCaller {
@@ -49,7 +50,7 @@ impl SqlCaller {
     /// Returns a caller that may read every stream.
     #[must_use]
     pub fn unrestricted() -> Self {
-        Self { name: None, may_read: Arc::new(|_| true) }
+        Self { name: None, may_read: Arc::new(|_, _| true) }
     }
 }
 

@@ -24,8 +24,13 @@ impl Dialect for StreamDialect {
     }
 
     fn get_next_precedence(&self, parser: &Parser<'_>) -> Option<Result<u8, ParserError>> {
-        matches!(parser.peek_token_ref().token, Token::Arrow | Token::LongArrow | Token::Caret)
-            .then(|| Ok(self.prec_value(Precedence::AtTz)))
+        let precedence = match parser.peek_token_ref().token {
+            Token::Arrow | Token::LongArrow | Token::Caret => Precedence::AtTz,
+            // As in PostgreSQL, `||` binds less tightly than arithmetic.
+            Token::StringConcat => Precedence::Pipe,
+            _ => return None,
+        };
+        Some(Ok(self.prec_value(precedence)))
     }
 
     fn supports_filter_during_aggregation(&self) -> bool {

@@ -61,7 +61,7 @@ fn every_named_stream_needs_a_grant() {
     let stream = TestStream::trades(1, 1);
     let database = Database::new(&[("t", &stream), ("hidden", &stream), ("range", &stream)]);
     let run = |sql: &str| {
-        let may_read = Arc::new(|stream: &str| stream.starts_with('t'));
+        let may_read = Arc::new(|stream: &str, _| stream.starts_with('t'));
         database.run(QueryRequest { may_read, ..QueryRequest::new(sql, OutputFormat::Csv) })
     };
     for template in [
