@@ -69,7 +69,7 @@ def test_sources_and_as_of():
 def test_invalid_requests(broker):
     for body in b"SELECT 1", {}, {"sql": SQL, "format": "xml"}, {"sql": SQL, "asOfTime": "soon"}, {"sql": SQL, "limit": 1}:
         assert broker.call("POST", "/v1/query", body).code == (400, "invalid_query_request"), body
-    assert broker.call("GET", "/v1/query").status == 405
+    assert broker.call("DELETE", "/v1/query").status == 405
     done = broker.command("query", "SELEC 1")
     assert done.returncode == 2 and b"[query_invalid]" in done.stderr and done.stdout == b""
 

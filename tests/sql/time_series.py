@@ -121,7 +121,7 @@ class TimeSeriesGrammar:
             (f"arg_min({value}, {time})", f"first({value} ORDER BY {time}, litelink_offset) {present}"),
             (f"arg_max({value}, {time})", f"last({value} ORDER BY {time}, litelink_offset) {present}"),
             ("vwap(price, size)", "sum(price * size)::DOUBLE / nullif(sum(size) FILTER (price IS NOT NULL), 0)"),
-            ("vwap(mid, size) FILTER (WHERE size > 0)", "weighted_avg(mid, size) FILTER (size > 0)"),
+            ("vwap(mid, size) FILTER (WHERE size > 0)", "weighted_avg(mid, CASE WHEN size > 0 THEN size END)"),
             (f"sum(date_diff('{unit}', sent, time + INTERVAL '200 hours'))",) * 2,
         ], 3)
         width = f"INTERVAL '{rng.choice(['1 second', '1 minute', '7 minutes', '5 hours', '1 week', '2 months'])}'"

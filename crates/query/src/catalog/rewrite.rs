@@ -3,9 +3,10 @@
 use std::ops::ControlFlow;
 
 use datafusion::common::TableReference;
+use datafusion::sql::sqlparser::ast::helpers::attached_token::AttachedToken;
 use datafusion::sql::sqlparser::ast::{
-    ArrayElemTypeDef, BinaryOperator, DataType, Expr, Function, Ident, ObjectName, Query, SelectItem, SetExpr,
-    Statement, TableAlias, TableFactor, Value, VisitMut as _, VisitorMut,
+    ArrayElemTypeDef, BinaryOperator, CaseWhen, DataType, Expr, Function, Ident, ObjectName, Query, SelectItem,
+    SetExpr, Statement, TableAlias, TableFactor, Value, VisitMut as _, VisitorMut,
 };
 
 use super::base_tables::Catalog;
@@ -13,7 +14,7 @@ use super::empty::{has_one_row, remove_empty_selects, value_of_empty};
 use super::functions::CATALOG_MACROS;
 use super::views::definition;
 use crate::error::QueryError;
-use crate::postgres::{DATABASE, PgType, setting};
+use crate::postgres::{DATABASE, PgType, SETTINGS, setting};
 use crate::sql::{arguments, call, expand, find_macro, function_name, parse_query, text};
 
 /// Returns the name in a reference that can mean a stream: one without a schema, or in `public`.
@@ -88,6 +89,13 @@ impl VisitorMut for CatalogRewriter<'_> {
             && subquery.to_string().contains("string_to_array(current_setting('search_path')")
         {
             *expr = Expr::InList { expr: schema.clone(), list: vec![string("public")], negated: *negated };
+        }
+        // psql lists storage options and column privileges in the same way. There are none.
+        if let Expr::Function(function) = expr
+            && function.name.to_string() == "pg_catalog.array_to_string"
+            && ["reloptions", "attacl"].iter().any(|column| function.to_string().contains(column))
+        {
+            *expr = string("");
         }
         ControlFlow::Continue(())
     }
@@ -190,6 +198,19 @@ impl CatalogRewriter<'_> {
                 None if arguments(function).len() > 1 => Expr::value(Value::Null),
                 None => return Err(QueryError::Invalid(format!("unrecognized configuration parameter {name:?}"))),
             },
+            ("current_setting", None) if let [name, ..] = arguments(function)[..] => {
+                let cases = SETTINGS.iter().map(|(known, value, _)| CaseWhen {
+                    condition: string(&known.to_ascii_lowercase()),
+                    result: string(value),
+                });
+                Expr::Case {
+                    case_token: AttachedToken::empty(),
+                    end_token: AttachedToken::empty(),
+                    operand: Some(Box::new(call("lower", [name.clone()]))),
+                    conditions: cases.collect(),
+                    else_result: None,
+                }
+            }
             ("to_regclass", Some(name)) => number(self.catalog.oid_of(unqualified(name))),
             ("to_regtype", Some(name)) => number(PgType::from_name(unqualified(name)).map(|it| it.oid().into())),
             _ => return find_macro(CATALOG_MACROS, function).map(|body| expand(body, function)).transpose(),

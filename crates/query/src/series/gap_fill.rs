@@ -1,9 +1,10 @@
 //! Plans `GROUP BY time_bucket_gapfill(…)`, and the calls of `locf` and `interpolate` that fill its gaps.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use arrow::datatypes::{DataType, Field, Metadata, TimeUnit};
-use datafusion::common::tree_node::{Transformed, TreeNode as _};
+use datafusion::common::tree_node::{Transformed, TreeNode as _, TreeNodeRecursion};
 use datafusion::common::{DFSchema, DFSchemaRef, plan_err};
 use datafusion::error::Result;
 use datafusion::logical_expr::expr::ScalarFunction;
@@ -142,28 +143,34 @@ fn bounds_in_filter(input: &LogicalPlan, time: &Expr) -> Vec<(Operator, Expr)> {
 /// Moves the calls of `locf` and `interpolate` in `node` to the operator below it.
 fn add_fills(node: LogicalPlan) -> Result<LogicalPlan> {
     let Some(mut input) = node.inputs().first().map(|input| LogicalPlan::clone(input)) else { return misplaced_fill() };
-    let names = NamePreserver::new(&node);
-    let node = node.map_expressions(|expr| {
-        let name = names.save(&expr);
-        let replaced = expr.transform_up(|expr| {
-            let Expr::ScalarFunction(call) = &expr else { return Ok(Transformed::no(expr)) };
+    let mut columns = HashMap::new();
+    node.apply_expressions(|expr| {
+        expr.apply(|expr| {
+            let Expr::ScalarFunction(call) = expr else { return Ok(TreeNodeRecursion::Continue) };
             let column = match (call.name(), &call.args[..]) {
                 (LOCF, [value]) => add_fill(&mut input, FillMethod::Previous, value.clone())?,
                 // Adding a double converts the value by the dialect's rules.
                 (INTERPOLATE, [value]) => add_fill(&mut input, FillMethod::Linear, value.clone() + lit(0.0_f64))?,
-                _ => return Ok(Transformed::no(expr)),
+                _ => return Ok(TreeNodeRecursion::Continue),
             };
-            Ok(Transformed::yes(column))
-        })?;
-        Ok(replaced.update_data(|expr| name.restore(expr)))
+            columns.insert(expr.clone(), column);
+            Ok(TreeNodeRecursion::Jump)
+        })
     })?;
-    node.data.map_children(|_| Ok(Transformed::yes(input.clone())))?.data.recompute_schema()
+    let names = NamePreserver::new(&node);
+    let replace = |expr: Expr| Ok(columns.get(&expr).cloned().map_or(Transformed::no(expr), Transformed::yes));
+    let node = node.map_children(|_| Ok(Transformed::yes(input.clone())))?.data.map_expressions(|expr| {
+        let name = names.save(&expr);
+        Ok(expr.transform_down(replace)?.update_data(|expr| name.restore(expr)))
+    })?;
+    node.data.recompute_schema()
 }
 
 /// Adds a filled column to the operator at or below `plan`, and returns it.
 fn add_fill(plan: &mut LogicalPlan, method: FillMethod, value: Expr) -> Result<Expr> {
     if let Some((mut spec, mut input)) = gap_fill_of(plan) {
-        if !value.column_refs().iter().all(|column| input.plan.schema().has_column(column)) {
+        let is_of_groups = value.column_refs().iter().all(|column| input.plan.schema().has_column(column));
+        if !is_of_groups || calls_any(&value, &[LOCF, INTERPOLATE]) {
             return misplaced_fill();
         }
         let name = format!("filled #{}", spec.fills.len() + 1);
