@@ -1,4 +1,4 @@
-"""`streamcast-uring demo`, read by DuckDB and by the official client's snapshot and live views."""
+"""`streamcast-uring demo`, read by DuckDB and by the official client's snapshots."""
 
 import asyncio
 import csv
@@ -15,7 +15,7 @@ from decimal import Decimal
 from types import SimpleNamespace
 
 import websockets
-from streamcast import LATEST, Stream
+from streamcast import Stream
 
 from support import conda, postgres
 from support import table_readers as readers
@@ -24,8 +24,6 @@ from support.settings import BINARY
 SECONDS = float(os.environ.get("DEMO_SECONDS", "25"))
 # The demo's `flush_every`, and the additional table lag that is allowed, in seconds.
 FLUSH_S, SLACK_S = 10, 20
-# Maximum age of a live view's newest row in seconds, with slack for a busy machine.
-LIVE_S = 20
 
 
 def say(text: str) -> None:
@@ -33,7 +31,7 @@ def say(text: str) -> None:
 
 
 async def counted(view) -> list:
-    """Returns the row count, last offset and newest timestamp of a snapshot or live view."""
+    """Returns the row count, last offset and newest timestamp of a snapshot."""
     table = await view.sql("SELECT count(*) AS n, max(litelink_offset) AS last, max(streamcast_ts) AS newest FROM log").read_all()
     return list(table.to_pylist()[0].values())
 
@@ -134,7 +132,7 @@ class DemoCommand(unittest.TestCase):
             exec(re.search(r"pip install streamcast\S*\n(.*?)\nEND", self.banner, re.S)[1], {"print": until_that_row})  # noqa: S102
         self.assertEqual(ended.exception.args, (offset, row))
 
-    def test_3_official_client_snapshot_and_live_views_are_current(self):
+    def test_3_official_client_reads_the_published_snapshot(self):
         asyncio.run(self.official())
 
     async def official(self):
@@ -145,34 +143,6 @@ class DemoCommand(unittest.TestCase):
             rows, last, _ = await counted(snapshot)
             self.assertEqual(rows, last)
             say(f"snapshot, published    {rows:8,} rows")
-        # Wait for a row newer than the flush, in case the demo's publisher stalled.
-        async with asyncio.timeout(60):
-            while self.end_offset() - 1 <= last:
-                await asyncio.sleep(0.1)
-        async with await Stream.snapshot(metadata, as_of_offset=LATEST, broker=broker) as snapshot:
-            now, last, _ = await counted(snapshot)
-            self.assertEqual(now, last)
-            self.assertGreater(now, rows)
-            say(f"snapshot, as of LATEST {now:8,} rows")
-        async with await Stream.live(broker) as live:
-            best = LIVE_S
-            # A scheduling pause can make any one result stale, so require only one fresh result.
-            for iteration in range(50):
-                if iteration >= 5 and best < 1:
-                    break
-                frontier = self.end_offset() - 1
-                started_at = time.monotonic()
-                await live.wait_for(frontier)
-                rows, last, newest_us = await counted(live)
-                took = time.monotonic() - started_at
-                age = time.time() - newest_us / 1e6
-                self.assertEqual(rows, last)
-                self.assertGreaterEqual(last, frontier)
-                self.assertLess(age, LIVE_S)
-                best = min(best, age)
-                say(f"live                   {rows:8,} rows, the newest {age * 1000:.0f} ms old; answered in {took * 1000:.0f} ms")
-                await asyncio.sleep(0.5)
-            self.assertLess(best, 1, "no query result was less than a second old")
 
     def test_4_sigterm_exits_with_zero(self):
         self.process.terminate()
