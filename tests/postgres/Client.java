@@ -34,7 +34,7 @@ public class Client {
             + column(catalog.getFunctions(null, "public", "%"), "FUNCTION_NAME").size();
         System.out.println("keys: " + keys);
         if (!column(catalog.getSchemas(), "TABLE_SCHEM").contains("public")
-            || !column(catalog.getCatalogs(), "TABLE_CAT").contains("streamcast")
+            || !column(catalog.getCatalogs(), "TABLE_CAT").contains("market")
             || !column(catalog.getTypeInfo(), "TYPE_NAME").contains("timestamptz")) {
             throw new AssertionError("the catalog lacks a schema, the database or a type");
         }

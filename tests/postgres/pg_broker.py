@@ -65,7 +65,7 @@ class PgBroker(SqlBroker):
     def url(self, credentials: str = "desk:pass%3Aword") -> str:
         if not self.is_secured:
             return f"postgresql://anyone@127.0.0.1:{self.pg_port}/streamcast"
-        return f"postgresql://{credentials}@localhost:{self.pg_port}/streamcast?sslmode=verify-full&sslrootcert={self.certificate}"
+        return f"postgresql://{credentials}@localhost:{self.pg_port}/market?sslmode=verify-full&sslrootcert={self.certificate}"
 
     def connect(self, **options) -> psycopg.Connection:
         return psycopg.connect(self.url(), **{"autocommit": True} | options)

@@ -5,6 +5,7 @@ import socket
 import struct
 import subprocess
 import sys
+import time
 
 import psycopg
 import pytest
@@ -71,9 +72,13 @@ def test_a_change_of_the_policy_applies_to_an_open_session():
 
     with PgBroker(is_secured=True) as broker, broker.connect() as connection:
         assert not is_refused(connection)
+        connection.execute("DECLARE held CURSOR WITH HOLD FOR SELECT * FROM trades")
         broker.write_policy("t")
         broker.process.send_signal(signal.SIGHUP)
         until(lambda: is_refused(connection), "the grant still holds")
+        time.sleep(1.1)
+        with pytest.raises(errors.InsufficientPrivilege):
+            connection.execute("FETCH 1 FROM held")
 
 
 def test_sessions_count_towards_the_quota_of_connections():

@@ -46,7 +46,7 @@ def test_psql(broker, is_newest):
     described = [line.split("|") for line in psql("\\d trades").splitlines()]
     assert [column[0] for column in described] == COLUMN_NAMES
     assert described[3][:4] == ["price", "numeric(18,4)", "", "not null"] and described[7][1] == "text[]"
-    assert all(word in psql("\\d+ public.trades\n\\dt+\n\\d\n\\l\n\\dn\n\\dv\n\\di\n\\du") for word in ("streamcast_ts", "UTF8", "public|desk"))
+    assert all(word in psql("\\d+ public.trades\n\\dt+\n\\d\n\\l\n\\dn\n\\dv\n\\di\n\\du\n\\dp") for word in ("streamcast_ts", "UTF8", "public|desk"))
     assert psql("\\copy (SELECT size FROM trades) TO pstdout CSV") == "100\n200\n300\n"
     assert psql("\\set FETCH_COUNT 2\nSELECT size FROM trades;") == "100\n200\n300\n"
     if is_newest:
@@ -81,7 +81,7 @@ def test_adbc(broker):
 def test_jdbc(broker):
     if not JDBC_DRIVER.exists() or not shutil.which("javac"):
         pytest.skip("pgJDBC or a JDK is missing (libpostgresql-jdbc-java, default-jdk-headless)")
-    url = f"jdbc:postgresql://localhost:{broker.pg_port}/streamcast?sslmode=verify-full&sslrootcert={broker.certificate}"
+    url = f"jdbc:postgresql://localhost:{broker.pg_port}/market?sslmode=verify-full&sslrootcert={broker.certificate}"
     lines = output("java", "-Duser.timezone=Asia/Tokyo", "-cp", JDBC_DRIVER, HERE / "Client.java", url, "desk", PASSWORD).splitlines()
     assert lines[:2] == ["tables: trades", "columns: " + " ".join(COLUMN_NAMES)]
     assert lines[2:] == ["price: numeric 18 4", "keys: 0", *["10.1000 2025-03-04T09:30:00.000001Z [a b, c]"] * 7, "fetched: 5000"]

@@ -152,3 +152,10 @@ def test_an_upgrade_closes_sessions_and_listens_again():
                 connection.execute("SELECT 1")
         with broker.connect() as connection:
             assert connection.execute("SELECT count(*) FROM trades").fetchone() == (3,)
+
+
+def test_a_rollback_undoes_a_setting(broker):
+    with broker.connect() as connection:
+        for end, name in [("ROLLBACK", ""), ("COMMIT", "changed")]:
+            connection.execute(f"BEGIN; SET application_name = 'changed'; {end}")
+            assert connection.execute("SHOW application_name").fetchone() == (name,)

@@ -64,6 +64,18 @@ def test_each_trade_gets_the_quote_that_polars_finds(market, right, operator):
     assert found["width"].is_null().equals(found["quote"].is_null())
 
 
+def test_two_sides_that_were_loaded_symbol_by_symbol_are_joined():
+    rows = size("SQL_SERIES_UNORDERED_ROWS", short=300_000, full=5_000_000)
+    broker = SqlBroker(NO_SEALING, head=f'query = {{ max_memory_bytes = "{256 if rows > 1_000_000 else 16}MiB", timeout_s = 3600 }}')
+    ids = np.arange(rows)
+    frame = pl.DataFrame({"time": START_US + ids % (rows // 10) * 1000, "symbol": ids // (rows // 10), "id": ids, "note": ""})
+    frame.with_columns(symbol=pl.format("S{}", "symbol")).write_parquet(broker.home / "rows.parquet")
+    broker.output("create", "trades", "--schema", broker.schema_file(SCHEMA, list(SCHEMA)))
+    broker.output("ingest", "trades", "rows.parquet")
+    with broker:
+        assert broker.rows(f"SELECT count(*) FILTER (WHERE q.id = t.id - 1), count(q.id) {JOIN.format('trades', '>')}") == [[rows - 10] * 2]
+
+
 def test_a_join_of_streams_needs_no_sort(market):
     plan = market[0].rows(f"EXPLAIN SELECT t.id, q.id {JOIN.format('quotes', '>=')}")[-1][1]
     assert "SortExec" not in plan and plan.count("order=time") == 2

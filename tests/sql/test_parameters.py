@@ -27,6 +27,13 @@ def broker():
     ("SELECT $1 + $2, $3, $4", [0.1, 0.2, True, -5], [["0.3", True, -5]]),
     ("SELECT $1", [{"type": "numeric", "value": "12345678901234567890.123456789"}], [["12345678901234567890.123456789"]]),
     ("SELECT time_bucket($1, $2)", ["5 minutes", {"type": "timestamptz", "value": "2025-03-04T09:34:00+01:00"}], [["2025-03-04T08:30:00.000000Z"]]),
+    ("SELECT time_bucket($1, TIMESTAMPTZ '2025-03-04 16:00:00Z', $2)", ["1 day", "Asia/Tokyo"], [["2025-03-04T15:00:00.000000Z"]]),
+    ("SELECT count(q.id) FROM t ASOF JOIN t q MATCH_CONDITION (t.streamcast_ts - $1 >= q.streamcast_ts)", ["1 hour"], [[0]]),
+    ("SELECT count(q.id) FROM t ASOF JOIN t q MATCH_CONDITION (t.streamcast_ts >= q.streamcast_ts AND t.streamcast_ts - q.streamcast_ts <= $1)",
+     ["1 second"], [[3]]),
+    ("SELECT sum(id) OVER (ORDER BY id ROWS $1 PRECEDING), count(*) OVER w FROM t "
+     "WINDOW w AS (ORDER BY streamcast_ts RANGE $2::interval PRECEDING) ORDER BY id DESC LIMIT 1", ["1", "1 hour"], [[5, 3]]),
+    ("SELECT percentile_cont($1) WITHIN GROUP (ORDER BY id) FROM t", ["0.75"], [[2.5]]),
     ("SELECT substr($1, $2), lag(id, $2) OVER (ORDER BY id) FROM t ORDER BY id DESC LIMIT 1", ["abc", "2"], [["bc", 1]]),
 ])
 def test_values_take_the_type_of_their_place(broker, sql, parameters, expected):
@@ -63,6 +70,7 @@ def test_pandas_reads_a_url(broker):
     query = urlencode({"sql": "SELECT id, note FROM t WHERE id + 0 <= $1 ORDER BY id", "param": 1})
     assert pd.read_csv(f"http://127.0.0.1:{broker.port}/v1/query?{query}").to_dict("records") == [{"id": 1, "note": HOSTILE}]
     assert broker.call("GET", f"/v1/query?{query}&format=json").json["rows"] == [[1, HOSTILE]]
+    assert len(pd.read_csv(f"http://127.0.0.1:{broker.port}/v1/query?sql=SELECT+note+FROM+t")) == 3
 
 
 @pytest.mark.parametrize(("query", "headers"), [

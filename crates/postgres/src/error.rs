@@ -12,6 +12,7 @@ pub(crate) const NOT_SUPPORTED: &str = "0A000";
 pub(crate) const CONNECTION_FAILURE: &str = "08006";
 pub(crate) const PROTOCOL_VIOLATION: &str = "08P01";
 pub(crate) const INVALID_VALUE: &str = "22023";
+pub(crate) const NO_PRIVILEGE: &str = "42501";
 pub(crate) const NO_TRANSACTION: &str = "25P01";
 pub(crate) const FAILED_TRANSACTION: &str = "25P02";
 pub(crate) const READ_ONLY: &str = "25006";
@@ -83,7 +84,7 @@ impl From<SqlError> for PgError {
                 found.map_or("42000", |(_, state)| *state)
             }
             401 => "28P01",
-            403 => "42501",
+            403 => NO_PRIVILEGE,
             404 => "42P01",
             422 => "53200",
             429 => "53000",

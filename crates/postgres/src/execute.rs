@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arrow::array::{ArrayRef, RecordBatch, StringArray};
 use arrow::datatypes::Fields;
@@ -19,8 +20,8 @@ use crate::command::Command;
 use crate::connection::Connection;
 use crate::copy::CopyFormat;
 use crate::error::{
-    CANCELLED, DUPLICATE_CURSOR, FAILED_TRANSACTION, LIMIT_EXCEEDED, NO_TRANSACTION, NOT_SUPPORTED, PgError, Result,
-    UNKNOWN_CURSOR,
+    CANCELLED, DUPLICATE_CURSOR, FAILED_TRANSACTION, LIMIT_EXCEEDED, NO_PRIVILEGE, NO_TRANSACTION, NOT_SUPPORTED,
+    PgError, Result, UNKNOWN_CURSOR,
 };
 use crate::portal::{Formats, Portal, Rows};
 use crate::server::Registration;
@@ -29,6 +30,9 @@ use crate::values::write_binary_rows;
 
 /// The limit on the portals and cursors of a session.
 const MAX_PORTALS: usize = 16;
+
+/// The time for which an open cursor relies on the last check of its grants.
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 const DATA_ROW: u8 = b'D';
 
@@ -133,7 +137,8 @@ impl Executor {
     }
 
     async fn start_query(&mut self, sql: &str, parameters: Vec<Value>, describe: bool) -> Result<Rows> {
-        let request = SqlRequest { sql: sql.to_owned(), parameters, describe, ..SqlRequest::default() };
+        let database = self.settings.database.clone();
+        let request = SqlRequest { sql: sql.to_owned(), parameters, describe, database, ..SqlRequest::default() };
         self.interruptible(Rows::start(self.client.clone(), request)).await
     }
 
@@ -170,15 +175,31 @@ impl Executor {
         Ok(Rows::from_batch(RecordBatch::try_from_iter(columns)?))
     }
 
+    /// Fails if the client may no longer run the query of a portal, whose rows can outlast the query itself.
+    async fn check_access(&mut self, portal: &mut Portal) -> Result<()> {
+        if let Command::Query(query) = &portal.command
+            && portal.checked_at.elapsed() > ACCESS_CHECK_INTERVAL
+        {
+            match self.start_query(query, portal.parameters.clone(), true).await {
+                Err(error) if error.is_fatal || matches!(error.state, NO_PRIVILEGE | CANCELLED) => return Err(error),
+                _ => portal.checked_at = Instant::now(),
+            }
+        }
+        Ok(())
+    }
+
     /// Removes a portal and returns it, with its rows if its command has any. A portal that fails is not put back.
     async fn take_started(&mut self, name: &str) -> Result<Portal> {
         let command = self.portal(name)?.command.clone();
         self.check_transaction(&command)?;
         let mut portal = self.portals.remove(name).ok_or_else(|| unknown_portal(name))?;
-        if portal.rows.is_none() {
+        if portal.rows.is_some() {
+            self.check_access(&mut portal).await?;
+        } else {
+            portal.checked_at = Instant::now();
             portal.rows = match &command {
                 Command::Query(query) | Command::Copy { query, .. } => {
-                    Some(self.start_query(query, std::mem::take(&mut portal.parameters), false).await?)
+                    Some(self.start_query(query, portal.parameters.clone(), false).await?)
                 }
                 Command::Show(name) => Some(self.show(name.as_deref())?),
                 _ => None,
@@ -265,11 +286,16 @@ impl Executor {
         Ok(match command {
             Command::Begin => {
                 self.transaction = TransactionStatus::Transaction;
+                self.settings.begin_transaction();
                 "BEGIN"
             }
             Command::Commit | Command::Rollback => {
+                let commits = command == Command::Commit && !has_failed;
+                if !commits {
+                    self.settings.roll_back();
+                }
                 self.end_transaction();
-                if command == Command::Commit && !has_failed { "COMMIT" } else { "ROLLBACK" }
+                if commits { "COMMIT" } else { "ROLLBACK" }
             }
             Command::RollbackToSavepoint if self.transaction == TransactionStatus::Idle => {
                 return Err(PgError::new(NO_TRANSACTION, "a savepoint needs a transaction"));

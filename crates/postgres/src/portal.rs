@@ -14,6 +14,7 @@ use pgwire::messages::data::{FieldDescription, RowDescription};
 use serde_json::Value;
 use streamcast_api::{SqlError, SqlRequest, SqlSession};
 use streamcast_query::postgres::PgType;
+use tokio::time::Instant;
 
 use crate::command::Command;
 use crate::error::{INTERNAL_ERROR, LIMIT_EXCEEDED, PROTOCOL_VIOLATION, PgError, Result};
@@ -77,11 +78,21 @@ pub(crate) struct Portal {
     pub(crate) rows: Option<Rows>,
     /// Whether the portal outlasts its transaction.
     pub(crate) is_held: bool,
+    /// The last time at which the client was allowed to run the query.
+    pub(crate) checked_at: Instant,
 }
 
 impl Portal {
     pub(crate) fn new(command: Command, parameters: Vec<Value>, formats: Formats) -> Self {
-        Self { command, parameters, formats, promised_columns: None, rows: None, is_held: false }
+        Self {
+            command,
+            parameters,
+            formats,
+            promised_columns: None,
+            rows: None,
+            is_held: false,
+            checked_at: Instant::now(),
+        }
     }
 }
 

@@ -19,6 +19,10 @@ pub(crate) struct SessionSettings {
     /// The values that differ from the defaults, by name in lower case.
     values: BTreeMap<String, String>,
     at_startup: BTreeMap<String, String>,
+    /// The values to restore if the transaction is rolled back.
+    at_begin: Option<BTreeMap<String, String>>,
+    /// The name of the database that the client asked for.
+    pub(crate) database: Option<String>,
     /// The values to restore at the end of the transaction, after a `SET LOCAL`.
     outside_transaction: Option<BTreeMap<String, String>>,
 }
@@ -27,7 +31,8 @@ impl SessionSettings {
     /// Applies the parameters of a startup message. Drivers send the zone of their machine unasked, so that is ignored.
     /// The session reports UTC to them.
     pub(crate) fn new(parameters: &BTreeMap<String, String>) -> Result<Self> {
-        let mut settings = Self::default();
+        let database = parameters.get("database").or(parameters.get("user")).cloned();
+        let mut settings = Self { database, ..Self::default() };
         let options = parameters.get("options").map_or("", String::as_str).split_whitespace();
         let options =
             options.filter_map(|option| option.trim_start_matches("-c").trim_start_matches("--").split_once('='));
@@ -96,7 +101,17 @@ impl SessionSettings {
         }
     }
 
+    pub(crate) fn begin_transaction(&mut self) {
+        self.at_begin.get_or_insert_with(|| self.outside_transaction.as_ref().unwrap_or(&self.values).clone());
+    }
+
+    /// Makes the end of the transaction undo all its changes.
+    pub(crate) fn roll_back(&mut self) {
+        self.outside_transaction = self.at_begin.take().or(self.outside_transaction.take());
+    }
+
     pub(crate) fn end_transaction(&mut self) {
+        self.at_begin = None;
         if let Some(lasting) = self.outside_transaction.take() {
             self.values = lasting;
         }

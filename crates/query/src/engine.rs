@@ -85,6 +85,8 @@ pub struct QueryRequest {
     pub describes: bool,
     /// The value of `current_user`.
     pub user: String,
+    /// The value of `current_database()`.
+    pub database: String,
     /// Encoding of the result.
     pub format: OutputFormat,
     /// Highest offset that the query sees, in every table.
@@ -106,6 +108,7 @@ impl QueryRequest {
             parameters: Vec::new(),
             describes: false,
             user: "streamcast".to_owned(),
+            database: "streamcast".to_owned(),
             format,
             as_of_offset: None,
             as_of_ts_us: None,

@@ -105,7 +105,7 @@ impl QueryTables {
         for reference in table_references(state, statement)? {
             let name = reference.table();
             let provider = match resolve_stream(name, &streams, request) {
-                _ if reference.schema().is_some() => return Err(QueryError::UnknownTable(reference.to_string())),
+                _ if stream_name(&reference).is_none() => return Err(QueryError::UnknownTable(reference.to_string())),
                 _ if self.reads_catalog && is_base_table(name) => self.catalog.table(name),
                 Err(_) if state.table_functions().contains_key(name) => continue,
                 // This check records the refusal.

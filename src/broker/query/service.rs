@@ -180,7 +180,7 @@ impl SqlService for EngineSqlService {
 }
 
 fn engine_request(request: SqlRequest, accept: &str, caller: SqlCaller) -> Result<QueryRequest, SqlError> {
-    let SqlRequest { sql, parameters, describe, format, as_of_offset, as_of_time } = request;
+    let SqlRequest { sql, parameters, describe, database, format, as_of_offset, as_of_time } = request;
     let format = match format {
         Some(name) => OutputFormat::from_name(&name).ok_or_else(|| {
             let known = OutputFormat::ALL.map(OutputFormat::name).join(", ");
@@ -201,6 +201,7 @@ fn engine_request(request: SqlRequest, accept: &str, caller: SqlCaller) -> Resul
         parameters,
         describes: describe,
         user,
+        database: database.unwrap_or_else(|| defaults.database.clone()),
         as_of_offset,
         as_of_ts_us,
         may_read: caller.may_read,

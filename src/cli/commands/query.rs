@@ -81,7 +81,7 @@ pub(crate) fn run(args: QueryCommandArgs) -> CliResult {
     let sql = sql.filter(|sql| sql != "-").map_or_else(|| read_statement().map_err(unreadable), Ok)?;
     let parameters = param.into_iter().map(serde_json::Value::String).collect();
     let request =
-        SqlRequest { sql, parameters, describe: false, format: Some(format), as_of_offset, as_of_time: as_of };
+        SqlRequest { sql, parameters, format: Some(format), as_of_offset, as_of_time: as_of, ..SqlRequest::default() };
     let target = match published {
         Some(_) => {
             log.start_for_command()?;

@@ -25,6 +25,9 @@ pub struct SqlRequest {
     /// Only plan the statement. The result has no rows, and begins with a column for each parameter.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub describe: bool,
+    /// The name that the catalog gives to the database. The default is `streamcast`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub database: Option<String>,
     /// `json`, `ndjson`, `csv`, `csv-raw`, `arrow`, `parquet` or `table`. The default is chosen by `Accept`, and
     /// otherwise `json`. `csv` puts an apostrophe before text that a spreadsheet would run as a formula.
     pub format: Option<String>,

@@ -13,36 +13,36 @@ use super::base_tables::Catalog;
 use super::empty::{has_one_row, remove_empty_selects, value_of_empty};
 use super::functions::CATALOG_MACROS;
 use super::views::definition;
+use crate::engine::QueryRequest;
 use crate::error::QueryError;
-use crate::postgres::{DATABASE, PgType, SETTINGS, setting};
+use crate::postgres::{PgType, SETTINGS, setting};
 use crate::sql::{arguments, call, expand, find_macro, function_name, parse_query, text};
 
-/// Returns the name in a reference that can mean a stream: one without a schema, or in `public`.
+/// Returns the name in a reference that can mean a stream: one without a schema, or in `public` of any database.
 pub(crate) fn stream_name(reference: &TableReference) -> Option<&str> {
-    let is_local = reference.catalog().is_none_or(|name| name.eq_ignore_ascii_case(DATABASE));
-    (is_local && reference.schema().is_none_or(|name| name.eq_ignore_ascii_case("public"))).then(|| reference.table())
+    reference.schema().is_none_or(|name| name.eq_ignore_ascii_case("public")).then(|| reference.table())
 }
 
 pub(crate) fn is_catalog_relation(reference: &TableReference) -> bool {
     definition(reference.schema(), reference.table()).is_some()
 }
 
-/// Rewrites `statement` so that it names only streams and base tables, without schemas. An unqualified name for which
+/// Rewrites `statement` so that it names only streams and base tables. An unqualified name for which
 /// `is_taken` holds is not looked up in the catalog.
 pub(crate) fn rewrite_for_catalog(
     statement: &mut Statement,
     catalog: &Catalog,
-    user: &str,
+    request: &QueryRequest,
     is_taken: &dyn Fn(&str) -> bool,
     is_aggregate: &dyn Fn(&str) -> bool,
 ) -> Result<(), QueryError> {
-    let mut rewriter = CatalogRewriter { catalog, user, is_taken, is_aggregate, has_views: false };
+    let mut rewriter = CatalogRewriter { catalog, request, is_taken, is_aggregate, has_views: false };
     statement.visit(&mut rewriter).break_value().map_or(Ok(()), Err)
 }
 
 struct CatalogRewriter<'a> {
     catalog: &'a Catalog,
-    user: &'a str,
+    request: &'a QueryRequest,
     is_taken: &'a dyn Fn(&str) -> bool,
     is_aggregate: &'a dyn Fn(&str) -> bool,
     /// Whether a relation of the catalog has been found.
@@ -90,10 +90,10 @@ impl VisitorMut for CatalogRewriter<'_> {
         {
             *expr = Expr::InList { expr: schema.clone(), list: vec![string("public")], negated: *negated };
         }
-        // psql lists storage options and column privileges in the same way. There are none.
+        // psql lists storage options, column privileges and policies in the same way. There are none.
         if let Expr::Function(function) = expr
             && function.name.to_string() == "pg_catalog.array_to_string"
-            && ["reloptions", "attacl"].iter().any(|column| function.to_string().contains(column))
+            && ["reloptions", "attacl", "pg_policy"].iter().any(|column| function.to_string().contains(column))
         {
             *expr = string("");
         }
@@ -111,23 +111,20 @@ impl CatalogRewriter<'_> {
         let parts: Vec<Ident> = name.0.iter().filter_map(|part| part.as_ident().cloned()).collect();
         let (schema, relation) = match &parts[..] {
             [relation] => (None, relation),
-            [schema, relation] => (Some(schema), relation),
-            [database, schema, relation] if database.value.eq_ignore_ascii_case(DATABASE) => (Some(schema), relation),
+            [.., schema, relation] => (Some(schema), relation),
             _ => return Ok(()),
         };
         let is_free = args.is_none() && (schema.is_some() || !(self.is_taken)(&relation.value));
+        let own = TableAlias { explicit: true, name: relation.clone(), columns: Vec::new(), at: None };
         match definition(schema.map(|it| it.value.as_str()), &relation.value).filter(|_| is_free) {
             Some(query) => {
-                let own = TableAlias { explicit: true, name: relation.clone(), columns: Vec::new(), at: None };
                 let alias = alias.take().or(Some(own));
                 *table = TableFactor::Derived { lateral: false, subquery: parse_query(&query)?, alias, sample: None };
                 self.has_views = true;
             }
-            None if schema
-                .is_some_and(|it| it.value.eq_ignore_ascii_case("public") || (args.is_some() && is_schema(it))) =>
-            {
-                *name = ObjectName::from(vec![relation.clone()]);
-            }
+            None if args.is_some() && schema.is_some_and(is_schema) => *name = ObjectName::from(vec![relation.clone()]),
+            // The schema stays, since it distinguishes a stream from a common table expression.
+            None if schema.is_some() => drop(alias.get_or_insert(own)),
             None => {}
         }
         Ok(())
@@ -191,8 +188,8 @@ impl CatalogRewriter<'_> {
         }
         let constant = arguments(function).first().and_then(|argument| text(argument));
         Ok(Some(match (function_name(function).as_str(), constant) {
-            ("current_user" | "session_user" | "user" | "pg_get_userbyid", _) => string(self.user),
-            ("current_database" | "current_catalog", _) => string(DATABASE),
+            ("current_user" | "session_user" | "user" | "pg_get_userbyid", _) => string(&self.request.user),
+            ("current_database" | "current_catalog", _) => string(&self.request.database),
             ("current_setting", Some(name)) => match setting(name) {
                 Some((_, value)) => string(value),
                 None if arguments(function).len() > 1 => Expr::value(Value::Null),

@@ -104,7 +104,8 @@ impl CsvWriter {
         let is_text = |data_type: &DataType| !data_type.is_numeric() && !data_type.is_temporal();
         let is_text: Vec<bool> = batch.columns().iter().map(|array| is_text(array.data_type())).collect();
         for_each_cell(batch, |index, cell| {
-            if let Some(cell) = cell {
+            // pandas skips an empty line.
+            if let Some(cell) = cell.or((self.escapes_formulas && is_text.len() == 1).then_some(b"")) {
                 self.push_field(out, cell, is_text[index]);
             }
             out.push(if index + 1 == is_text.len() { b'\n' } else { b',' });

@@ -3,5 +3,5 @@
 mod settings;
 mod types;
 
-pub use settings::{DATABASE, SETTINGS, setting};
+pub use settings::{SETTINGS, setting};
 pub use types::{PgScalar, PgType};

@@ -1,8 +1,5 @@
 //! The run-time parameters of a PostgreSQL server, with the values that describe this one.
 
-/// The name of the only database.
-pub const DATABASE: &str = "streamcast";
-
 /// The name of each parameter, its value, and whether a session is notified of it at its start.
 pub const SETTINGS: &[(&str, &str, bool)] = &[
     ("application_name", "", true),

@@ -19,5 +19,5 @@ pub(crate) use complexity::{check_length, check_plan, check_syntax_tree, check_t
 pub(crate) use control::{CancellationToken, QueryControl};
 pub(crate) use functions::{GuardCalls, guard_calls};
 pub(crate) use heap::QueryHeap;
-pub(crate) use memory_pool::QueryMemoryPool;
+pub(crate) use memory_pool::{QueryMemoryPool, REORDER_CONSUMER};
 pub(crate) use row_size::expanded_bytes;

@@ -29,6 +29,7 @@ use super::order::ScanOrder;
 use super::reorder::{ReorderBuffer, SortColumns};
 use super::table::ScanUnit;
 use crate::error::QueryError;
+use crate::sandbox::REORDER_CONSUMER;
 
 type Batches = BoxStream<'static, Result<RecordBatch>>;
 
@@ -70,7 +71,7 @@ pub(super) fn scan_in_order(
     let ordered = OrderedScan {
         events: Some(opened.try_buffered(OPEN_AHEAD_FILES).try_flatten().map_err(QueryError::into_datafusion).boxed()),
         buffer: ReorderBuffer::new(keys),
-        reservation: MemoryConsumer::new("ordered scan").with_can_spill(true).register(context.memory_pool()),
+        reservation: MemoryConsumer::new(REORDER_CONSUMER).with_can_spill(true).register(context.memory_pool()),
         remainder: None,
         keys,
         schema,
@@ -123,7 +124,7 @@ impl OrderedScan {
 
     fn sort_remainder(&mut self) -> Result<SendableRecordBatchStream> {
         // An idle consumer would halve the sort's share of the pool.
-        self.reservation = MemoryConsumer::new("ordered scan").register(self.context.memory_pool());
+        self.reservation = MemoryConsumer::new(REORDER_CONSUMER).register(self.context.memory_pool());
         let unread = stream::iter(self.events.take()).flatten().try_filter_map(|event| {
             throttle();
             future::ok(if let ScanEvent::Rows(batch) = event { Some(batch) } else { None })

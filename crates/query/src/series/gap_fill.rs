@@ -119,6 +119,23 @@ fn fill_aggregate(aggregate: &Aggregate) -> Result<Option<LogicalPlan>> {
 
 /// Returns the constants with which the `WHERE` below an aggregation compares `time`.
 fn bounds_in_filter(input: &LogicalPlan, time: &Expr) -> Vec<(Operator, Expr)> {
+    if let Expr::ScalarFunction(call) = time
+        && let ("timezone", [zone, instant]) = (call.name(), &call.args[..])
+        && !zone.any_column_refs()
+        && let Ok(DataType::Timestamp(_, kind)) = instant.get_type(input.schema())
+    {
+        // A bound of a time is also one of that time `AT TIME ZONE`.
+        let convert = |bound| {
+            call.func.call(vec![zone.clone(), cast(bound, DataType::Timestamp(TimeUnit::Nanosecond, kind.clone()))])
+        };
+        let converted =
+            bounds_in_filter(input, instant).into_iter().map(|(comparison, bound)| (comparison, convert(bound)));
+        return converted.chain(direct_bounds(input, time)).collect();
+    }
+    direct_bounds(input, time)
+}
+
+fn direct_bounds(input: &LogicalPlan, time: &Expr) -> Vec<(Operator, Expr)> {
     let LogicalPlan::Filter(filter) = input else { return Vec::new() };
     let mut bounds = Vec::new();
     for condition in split_conjunction(&filter.predicate) {

@@ -23,6 +23,7 @@ use datafusion::optimizer::analyzer::type_coercion::coerce_union_schema;
 
 use super::coercion::{Operand, Purpose, unify, unify_exprs};
 use super::expressions::rewrite_expr;
+use super::functions::is_json;
 use super::functions::with_positive_nan;
 use super::ordering::sort_by_value;
 use super::temporal;
@@ -73,6 +74,11 @@ fn analyze(plan: LogicalPlan, outer: &DFSchema) -> Result<LogicalPlan> {
         }
         LogicalPlan::Join(mut join) => {
             for (left, right) in &mut join.on {
+                if is_json(left, join.left.schema()) || is_json(right, join.right.schema()) {
+                    return plan_err!(
+                        "an ASOF JOIN cannot compare JSON; write entry->>'name' or (entry->'name')::bigint"
+                    );
+                }
                 let mut keys = [Operand::new(left, join.left.schema())?, Operand::new(right, join.right.schema())?];
                 unify(&mut keys, Purpose::Comparison)?;
             }

@@ -54,7 +54,7 @@ pub(super) fn normalize_match(
     Ok(())
 }
 
-fn unnest(expr: &Expr) -> &Expr {
+pub(super) fn unnest(expr: &Expr) -> &Expr {
     if let Expr::Nested(inner) = expr { unnest(inner) } else { expr }
 }
 

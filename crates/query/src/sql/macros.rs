@@ -17,7 +17,7 @@ const MAX_REPEATED_BYTES: usize = 4096;
 /// The names of a macro, the number of its arguments, and its body.
 pub(crate) type Macro = (&'static [&'static str], usize, &'static str);
 
-/// The aggregates in these bodies get the `FILTER` and `OVER` of the call.
+/// The aggregates in these bodies get the `FILTER` of the call, and its `OVER` if they have no order.
 const MARKET_MACROS: &[Macro] = &[
     (&["first"], 2, "first_value($1 ORDER BY $2)"),
     (&["last"], 2, "last_value($1 ORDER BY $2 NULLS FIRST)"),
@@ -34,7 +34,11 @@ const MARKET_MACROS: &[Macro] = &[
     (&["vwap"], 2, "CAST(sum($1 * $2) AS DOUBLE) / nullif(sum(CASE WHEN $1 IS NOT NULL THEN $2 END), 0)"),
 ];
 
-const BUCKET_IN_ZONE: &str = "time_bucket($1, $2 AT TIME ZONE $3) AT TIME ZONE $3";
+/// A local time can occur twice. The bucket therefore keeps the row's distance from UTC, unless that changes inside it.
+const BUCKET_IN_ZONE: &str = "CASE
+    WHEN ($2 - (($2 AT TIME ZONE $3) - time_bucket($1, $2 AT TIME ZONE $3))) AT TIME ZONE $3 = time_bucket($1, $2 AT TIME ZONE $3)
+    THEN $2 - (($2 AT TIME ZONE $3) - time_bucket($1, $2 AT TIME ZONE $3))
+    ELSE time_bucket($1, $2 AT TIME ZONE $3) AT TIME ZONE $3 END";
 const SHIFTED_BUCKET: &str = "time_bucket($1, $2 - $3) + $3";
 
 pub(super) fn expand_macros(statement: &mut Statement) -> Result<(), QueryError> {
@@ -102,6 +106,11 @@ pub(crate) fn expand(body: &str, call: &Function) -> Result<Expr, QueryError> {
     let has_modifiers = matches!(&call.args, FunctionArguments::List(list) if list.duplicate_treatment.is_some() || !list.clauses.is_empty());
     if has_modifiers || !call.within_group.is_empty() || call.null_treatment.is_some() {
         return Err(QueryError::Invalid(format!("{name} takes neither DISTINCT, ORDER BY nor IGNORE NULLS here")));
+    }
+    if call.over.is_some() && body.contains("ORDER BY") {
+        return Err(QueryError::Invalid(format!(
+            "{name} of two arguments is not a window function; write first(x) or last(x) with an ORDER BY in OVER"
+        )));
     }
     if body.matches('$').count() > arguments.len() && call.to_string().len() > MAX_REPEATED_BYTES {
         return Err(QueryError::Invalid(format!(

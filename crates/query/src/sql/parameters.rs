@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::ops::ControlFlow;
 
-use arrow::datatypes::DataType;
+use arrow::datatypes::{DECIMAL128_MAX_PRECISION, DataType};
 use datafusion::common::DFSchema;
 use datafusion::common::tree_node::{TreeNode as _, TreeNodeRecursion};
 use datafusion::error::Result as DataFusionResult;
@@ -19,6 +19,7 @@ use serde_json::Value as Json;
 
 use super::macros::placeholder_number;
 use super::statement::parse_expr;
+use super::synonyms::is_interval;
 use crate::error::QueryError;
 use crate::postgres::{PgScalar, PgType};
 
@@ -107,6 +108,10 @@ fn from_text(text: &str, scalar: PgScalar) -> Result<Expr, String> {
     let string = Expr::value(Value::SingleQuotedString(text.to_owned()));
     match scalar {
         PgScalar::Text | PgScalar::Jsonb => Ok(string),
+        // A zone or a span has a place in which the planner expects a time.
+        PgScalar::Timestamp | PgScalar::Timestamptz if text.starts_with(char::is_alphabetic) || is_interval(text) => {
+            Ok(string)
+        }
         PgScalar::Int2 | PgScalar::Int4 | PgScalar::Int8 | PgScalar::Numeric => {
             let text = text.trim();
             let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
@@ -177,6 +182,11 @@ fn expected_types<'a>(expr: &'a logical::Expr, schema: &DFSchema) -> Vec<(&'a lo
             let fields = call.args.iter().map(|argument| Some(argument.to_field(schema).ok()?.1));
             let coerced = fields_with_udf(&fields.collect::<Option<Vec<_>>>()?, &*call.func).ok()?;
             Some(call.args.iter().zip(coerced.iter().map(|field| field.data_type().clone())).collect())
+        }
+        logical::Expr::AggregateFunction(call)
+            if ["percentile", "quantile"].iter().any(|it| call.func.name().contains(it)) =>
+        {
+            Some(vec![(call.params.args.last()?, DataType::Decimal128(DECIMAL128_MAX_PRECISION, 0))])
         }
         logical::Expr::WindowFunction(call) if matches!(call.fun.name(), "ema" | "lag" | "lead" | "ntile") => {
             let data_type = if call.fun.name() == "ema" { DataType::Float64 } else { DataType::Int64 };

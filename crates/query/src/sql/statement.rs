@@ -99,7 +99,7 @@ impl ParsedStatement {
         bind(&mut statement, &request.parameters, inferred)?;
         let is_taken = |name: &str| !tables.reads_catalog || tables.streams.iter().any(|table| table.name() == name);
         let is_aggregate = |name: &str| state.aggregate_functions().contains_key(name);
-        rewrite_for_catalog(&mut statement, &tables.catalog, &request.user, &is_taken, &is_aggregate)?;
+        rewrite_for_catalog(&mut statement, &tables.catalog, request, &is_taken, &is_aggregate)?;
         expand_macros(&mut statement)?;
         rewrite_syntax(&mut statement, state)?;
         Ok(DataFusionStatement::Statement(Box::new(statement)))

@@ -1,12 +1,15 @@
 //! Replaces an expression with a synonym, where DataFusion refuses or mishandles only one of the two.
 
+use arrow::compute::kernels::cast_utils::parse_interval_month_day_nano;
 use datafusion::execution::SessionState;
 use datafusion::sql::sqlparser::ast::helpers::attached_token::AttachedToken;
 use datafusion::sql::sqlparser::ast::{
     AccessExpr, BinaryOperator, CaseWhen, DataType, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments,
-    Ident, Interval, NullTreatment, Subscript, UnaryOperator, Value,
+    Ident, Interval, NullTreatment, Subscript, UnaryOperator, Value, WindowFrameBound, WindowFrameUnits, WindowSpec,
+    WindowType,
 };
 
+use super::as_of_syntax::unnest;
 use super::functions::NEGATE;
 use super::macros::text;
 use super::names::call;
@@ -25,9 +28,50 @@ fn spell_out_clock(word: &str) -> String {
     parts.map(|(number, unit)| format!("{sign}{number} {unit}")).collect::<Vec<_>>().join(" ")
 }
 
+/// Whether `text` is a span with a unit, such as `5 seconds`.
+pub(super) fn is_interval(text: &str) -> bool {
+    text.contains(char::is_alphabetic) && parse_interval_month_day_nano(text).is_ok()
+}
+
+fn read_as_interval(operand: &mut Expr) {
+    if text(operand).is_some_and(is_interval) {
+        *operand = Expr::Interval(Interval {
+            value: Box::new(take(operand)),
+            leading_field: None,
+            leading_precision: None,
+            last_field: None,
+            fractional_seconds_precision: None,
+        });
+    }
+}
+
+/// The planner takes only numbers and intervals as the bounds of a frame, whereas a parameter may be text or a cast of it.
+pub(super) fn read_frame_bounds(window: &mut WindowSpec) {
+    let Some(frame) = &mut window.window_frame else { return };
+    for bound in [Some(&mut frame.start_bound), frame.end_bound.as_mut()].into_iter().flatten() {
+        let (WindowFrameBound::Preceding(Some(extent)) | WindowFrameBound::Following(Some(extent))) = bound else {
+            continue;
+        };
+        while let Expr::Cast { expr: value, data_type: DataType::Interval { .. }, .. } = &mut **extent
+            && text(value).is_none_or(is_interval)
+        {
+            **extent = take(value);
+        }
+        match text(extent).map(str::parse::<u64>) {
+            Some(Ok(number)) if frame.units != WindowFrameUnits::Range => {
+                **extent = Expr::value(Value::Number(number.to_string(), false));
+            }
+            _ => read_as_interval(extent),
+        }
+    }
+}
+
 pub(super) fn replace_synonym(expr: &mut Expr, state: &SessionState) {
     match expr {
         Expr::Function(function) => {
+            if let Some(WindowType::WindowSpec(window)) = &mut function.over {
+                read_frame_bounds(window);
+            }
             if let Some(replacement) = replace_function(function, state) {
                 *expr = replacement;
             }
@@ -63,6 +107,17 @@ pub(super) fn replace_synonym(expr: &mut Expr, state: &SessionState) {
             if let Some(span) = text(value).filter(|span| span.contains(':')) {
                 let words: Vec<String> = span.split(' ').map(spell_out_clock).collect();
                 **value = Expr::value(Value::SingleQuotedString(words.join(" ")));
+            }
+        }
+        // Text that is added, subtracted or compared with a difference cannot be meant as text.
+        Expr::BinaryOp { left, op, right } => {
+            use BinaryOperator::{Gt, GtEq, Lt, LtEq, Minus, Plus};
+            let is_difference = |operand: &Expr| matches!(unnest(operand), Expr::BinaryOp { op: Minus, .. });
+            if matches!(op, Plus | Minus)
+                || (matches!(op, Lt | LtEq | Gt | GtEq) && (is_difference(left) || is_difference(right)))
+            {
+                read_as_interval(left);
+                read_as_interval(right);
             }
         }
         Expr::AtTimeZone { time_zone, .. } => {

@@ -5,15 +5,15 @@ use std::ops::ControlFlow;
 use datafusion::execution::SessionState;
 use datafusion::sql::sqlparser::ast::{
     BinaryOperator, CastKind, DataType, ExactNumberInfo, Expr, Function, FunctionArguments, GroupByExpr, Ident,
-    JoinOperator, OrderBy, OrderByExpr, OrderByKind, Query, Select, SelectItem, SetExpr, Statement, TableAlias,
-    TableFactor, TableWithJoins, Value, VisitMut as _, VisitorMut,
+    JoinOperator, NamedWindowExpr, OrderBy, OrderByExpr, OrderByKind, Query, Select, SelectItem, SetExpr, Statement,
+    TableAlias, TableFactor, TableWithJoins, Value, VisitMut as _, VisitorMut,
 };
 
 use super::as_of_syntax::normalize_match;
 use super::functions::{NAMED_CAST, TWAP};
 use super::names::{call, needs_merging, reads_hidden_column, resolve_names, table_name, unsupported};
 use super::statement::parse_query;
-use super::synonyms::replace_synonym;
+use super::synonyms::{read_frame_bounds, replace_synonym};
 use crate::error::QueryError;
 
 /// A literal with an exponent is exact if it has at most this many digits when it is written out.
@@ -54,6 +54,11 @@ impl SyntaxRewriter<'_> {
     fn resolve_names(&self, body: &mut SetExpr, order_by: &mut [OrderByExpr]) -> Result<(), QueryError> {
         match body {
             SetExpr::Select(select) => {
+                for definition in &mut select.named_window {
+                    if let NamedWindowExpr::WindowSpec(window) = &mut definition.1 {
+                        read_frame_bounds(window);
+                    }
+                }
                 resolve_names(select, order_by, &|name| self.state.aggregate_functions().contains_key(name))?;
                 select.from.iter_mut().try_for_each(normalize_as_of_joins)
             }

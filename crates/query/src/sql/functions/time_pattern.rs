@@ -78,7 +78,7 @@ fn translate(pattern: &str) -> Result<String> {
                 let is_number = !field.contains(char::is_lowercase) && !matches!(field, "AM" | "PM");
                 rest.starts_with(field) || (is_number && rest.starts_with(&field.to_ascii_lowercase()))
             };
-            if let Some((field, equivalent)) = FIELDS.iter().find(|(field, _)| starts(field)) {
+            if let Some((field, equivalent)) = FIELDS.iter().find(|(field, _)| starts(field) && !starts("SSSS")) {
                 format.push_str(equivalent);
                 rest = &rest[field.len()..];
             } else if character.is_ascii_alphabetic() && !matches!(character, 'T' | 'Z') || rest.starts_with("TZ") {
