@@ -65,8 +65,8 @@ def test_each_trade_gets_the_quote_that_polars_finds(market, right, operator):
 
 
 def test_two_sides_that_were_loaded_symbol_by_symbol_are_joined():
-    rows = size("SQL_SERIES_UNORDERED_ROWS", short=300_000, full=5_000_000)
-    broker = SqlBroker(NO_SEALING, head=f'query = {{ max_memory_bytes = "{256 if rows > 1_000_000 else 16}MiB", timeout_s = 3600 }}')
+    rows = size("SQL_SERIES_UNORDERED_ROWS", short=450_000, full=5_000_000)
+    broker = SqlBroker(NO_SEALING, head=f'query = {{ max_memory_bytes = "{256 if rows > 1_000_000 else 24}MiB", timeout_s = 3600 }}')
     ids = np.arange(rows)
     frame = pl.DataFrame({"time": START_US + ids % (rows // 10) * 1000, "symbol": ids // (rows // 10), "id": ids, "note": ""})
     frame.with_columns(symbol=pl.format("S{}", "symbol")).write_parquet(broker.home / "rows.parquet")

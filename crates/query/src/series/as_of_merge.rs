@@ -17,6 +17,9 @@ use super::keys::KeyIds;
 use super::operator::{BatchSource, Execution};
 use crate::scan::{is_time, ranks};
 
+/// The memory that a join with few keys needs. It is reserved first, since the sorts of its inputs may take all the rest.
+const INITIAL_BYTES: usize = 6 << 20;
+
 /// The unmerged part of one input's current batch.
 struct Cursor {
     batch: RecordBatch,
@@ -53,6 +56,7 @@ impl AsOfMerge {
             let right = &execution.inputs[1];
             nulls.push(new_null_array(&right.exprs[1].data_type(&right.plan.schema())?, 1));
         }
+        execution.reservation.try_grow(INITIAL_BYTES).ok();
         Ok(Self {
             left_input: execution.start(0)?,
             right_input: Some(execution.start(1)?),
@@ -73,7 +77,9 @@ impl AsOfMerge {
     fn cursor(&mut self, batch: RecordBatch, values: Vec<ArrayRef>) -> Result<Cursor> {
         let keys = self.keys.intern(&values[self.first_key()..], batch.num_rows())?;
         self.latest.slots.resize(self.keys.count(), DEFAULT_ROW);
-        self.execution.reservation.try_resize(self.keys.size_bytes() + 2 * self.latest.size_bytes())?;
+        let reservation = &self.execution.reservation;
+        let needed = self.keys.size_bytes() + 2 * self.latest.size_bytes();
+        reservation.try_grow(needed.saturating_sub(reservation.size()))?;
         let end = batch.num_rows() - values[0].logical_null_count();
         Ok(Cursor { batch, values, keys, row: 0, end })
     }

@@ -74,11 +74,6 @@ fn analyze(plan: LogicalPlan, outer: &DFSchema) -> Result<LogicalPlan> {
         }
         LogicalPlan::Join(mut join) => {
             for (left, right) in &mut join.on {
-                if is_json(left, join.left.schema()) || is_json(right, join.right.schema()) {
-                    return plan_err!(
-                        "an ASOF JOIN cannot compare JSON; write entry->>'name' or (entry->'name')::bigint"
-                    );
-                }
                 let mut keys = [Operand::new(left, join.left.schema())?, Operand::new(right, join.right.schema())?];
                 unify(&mut keys, Purpose::Comparison)?;
             }
@@ -91,6 +86,11 @@ fn analyze(plan: LogicalPlan, outer: &DFSchema) -> Result<LogicalPlan> {
         LogicalPlan::AsOfJoin(mut join) => {
             let times = (&mut join.match_condition.left, &mut join.match_condition.right);
             for (left, right) in join.on.iter_mut().map(|(left, right)| (left, right)).chain([times]) {
+                if [&*left, &*right].iter().any(|operand| is_json(&(*operand).clone().unalias(), &schema)) {
+                    return plan_err!(
+                        "an ASOF JOIN cannot compare JSON; write entry->>'name' or (entry->'name')::bigint"
+                    );
+                }
                 let mut keys = [Operand::new(left, join.left.schema())?, Operand::new(right, join.right.schema())?];
                 unify(&mut keys, Purpose::Comparison)?;
             }
