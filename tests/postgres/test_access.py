@@ -82,9 +82,9 @@ def test_a_change_of_the_policy_applies_to_an_open_session():
 
 
 def test_sessions_count_towards_the_quota_of_connections():
-    with PgBroker("quotas = { connections = 2 }", is_secured=True) as broker, broker.connect(), broker.connect():
-        with pytest.raises(psycopg.OperationalError, match="too many connections"):
-            broker.connect()
+    refusal = pytest.raises(psycopg.OperationalError, match="too many connections")
+    with PgBroker("quotas = { connections = 2 }", is_secured=True) as broker, broker.connect(), broker.connect(), refusal:
+        broker.connect()
 
 
 def test_an_exposed_address_needs_a_policy(tmp_path):

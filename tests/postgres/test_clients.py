@@ -103,7 +103,8 @@ def test_the_statements_of_grafana(broker):
     on_path = f"""quote_ident(table_schema) IN (
         SELECT CASE WHEN trim(s[i]) = '"$user"' THEN user ELSE trim(s[i]) END
         FROM generate_series(array_lower({path},1), array_upper({path},1)) as i, {path} s)"""
-    tables = f"""SELECT CASE WHEN {on_path} THEN quote_ident(table_name) ELSE quote_ident(table_schema) || '.' || quote_ident(table_name) END AS "table"
+    tables = f"""SELECT CASE WHEN {on_path} THEN quote_ident(table_name) ELSE quote_ident(table_schema) || '.' || quote_ident(table_name)
+        END AS "table"
         FROM information_schema.tables WHERE quote_ident(table_schema) NOT IN ('information_schema', 'pg_catalog')
         ORDER BY CASE WHEN {on_path} THEN 0 ELSE 1 END, 1"""
     columns = f"""SELECT quote_ident(column_name) AS "column", data_type AS "type" FROM information_schema.columns

@@ -78,15 +78,16 @@ pub(crate) fn read_numeric(bytes: &[u8]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use arrow::datatypes::{Decimal128Type, DecimalType as _};
     use proptest::prelude::*;
 
     use super::*;
 
     proptest! {
         #[test]
-        fn both_forms_have_the_value_that_arrow_prints(value in any::<i128>(), shift in 0..127, scale in 0..38_i8) {
+        fn both_forms_have_the_value_that_arrow_prints(value in any::<i128>(), shift in 0..127_u32, scale in 0..38_i8) {
             let unscaled = (value >> shift >> 2).to_string();
-            let expected = <arrow::datatypes::Decimal128Type as arrow::datatypes::DecimalType>::format_decimal(value >> shift >> 2, 38, scale);
+            let expected = Decimal128Type::format_decimal(value >> shift >> 2, 38, scale);
             let mut text = Vec::new();
             write_numeric_text(&unscaled, scale, &mut text);
             prop_assert_eq!(&text, expected.as_bytes());
