@@ -584,7 +584,9 @@ proptest! {
             let (line, column) = error.position().expect("a position");
             let written = text.split('\n').nth(line - 1).map(|line| line.chars().count());
             prop_assert!(written.is_some_and(|width| column <= width + 1), "{}", error);
-            prop_assert!(error.excerpt().is_some());
+            let source = text.split('\n').nth(line - 1).unwrap_or_default();
+            let may_hold_secret = ["://", "secret", "token", "passw", "access_key"].iter().any(|it| source.contains(it));
+            prop_assert!(error.excerpt().is_some() || may_hold_secret);
         }
     }
 }

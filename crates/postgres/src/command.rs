@@ -159,10 +159,10 @@ fn parse_declare(words: &mut Words<'_>) -> Result<Command> {
     if words.take("scroll") {
         return Err(forward_only());
     }
-    words.expect("cursor")?;
+    words.require("cursor")?;
     let is_held = words.take("with hold");
     words.take("without hold");
-    words.expect("for")?;
+    words.require("for")?;
     Ok(Command::Declare { cursor, query: words.rest().to_owned(), is_binary, is_held })
 }
 

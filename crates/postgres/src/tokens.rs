@@ -90,7 +90,7 @@ impl<'a> Words<'a> {
         phrases.iter().any(|phrase| self.take(phrase))
     }
 
-    pub(crate) fn expect(&mut self, phrase: &str) -> Result<()> {
+    pub(crate) fn require(&mut self, phrase: &str) -> Result<()> {
         if self.take(phrase) { Ok(()) } else { Err(self.unexpected()) }
     }
 

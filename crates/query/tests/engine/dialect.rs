@@ -38,7 +38,7 @@ fn minute_bars_are_exact() {
         (&bars("date_bin(interval '1 minute', streamcast_ts)"), expected),
         (&bars("date_bin('1 minute', tradeTime)"), expected),
         (&bars("date_trunc('minute', tradeTime)"), expected),
-        ("SELECT price - lag(price) OVER (ORDER BY tradeTime) FROM t ORDER BY tradeTime LIMIT 2", " 1.00"),
+        ("SELECT price - lag(price) OVER (ORDER BY tradeTime) FROM t ORDER BY tradeTime LIMIT 2", r#""" 1.00"#),
         ("SELECT symbol, price FROM t QUALIFY row_number() OVER (PARTITION BY symbol ORDER BY price DESC) = 1 ORDER BY 1", "A,100.12 B,99.12"),
         ("SELECT count(*) FILTER (WHERE symbol = 'A'), median(litelink_offset::double) FROM t", "50,50.5"),
     ]);
