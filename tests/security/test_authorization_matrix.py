@@ -8,6 +8,7 @@ import itertools
 import json
 import uuid
 from typing import NamedTuple
+from urllib.parse import urlencode
 
 from harness.ws import TEXT, frame
 from security.auth_fixtures import REGISTRY, AuthTestCase, basic, conditions, tool
@@ -82,6 +83,7 @@ CALLS = [
     ApiCall("GET", "/v1/streams/{stream}/retention", ("data.read", OURS), 200),
     ApiCall("PUT", "/v1/streams/{stream}/retention", ("control.mutate", OURS), 200, {"maxAgeS": 86_400}),
     QUERY,
+    QUERY._replace(method="GET", head=False),
     # Must be the last call on a created stream.
     ApiCall("DELETE", "/v1/streams/{stream}", ("control.mutate", OURS), 202),
     ApiCall("GET", "/control/v1", ("control.read", "/"), 200, head=False),
@@ -166,6 +168,8 @@ class AuthorizationMatrix(AuthTestCase):
         path = filled(call.path, stream)
         if call.method in METHODS:
             body = call.body and filled(json.dumps(call.body), stream).encode()
+            if body and call.method == "GET":
+                path, body = f"{path}?{urlencode(json.loads(body) | {'format': 'json'})}", None
             answer = await http(self.port, call.method, path, headers=self.shown[who] | conditions(path, stream["revision"]), body=body)
             return answer.code, answer.text
         # Send a row along with the upgrade, so that a rejection has something to discard.
