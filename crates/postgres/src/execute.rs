@@ -188,7 +188,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Removes a portal and returns it, with its rows if its command has any. A portal that fails is not put back.
+    /// Removes a portal and returns it, with its rows if its command has any. A portal that fails is discarded.
     async fn take_started(&mut self, name: &str) -> Result<Portal> {
         let command = self.portal(name)?.command.clone();
         self.check_transaction(&command)?;

@@ -22,10 +22,10 @@ const LEADER_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of failed probes in a row after which the leader counts as unreachable.
 const LEADER_FAILURES: u32 = 5;
 
-/// The leaders that this process has replaced since one last answered it. Each doubles its patience, so that nodes which
+/// The leaders that this process has replaced since one last answered it. Each doubles its failure threshold, so that nodes which
 /// cannot reach each other take turns less and less often. The count outlasts the broker, which restarts when it is deposed.
 static REPLACEMENTS: AtomicU32 = AtomicU32::new(0);
-const MAX_PATIENCE_DOUBLINGS: u32 = 4;
+const MAX_THRESHOLD_DOUBLINGS: u32 = 4;
 
 /// Pause between two probes of the bucket.
 const BUCKET_INTERVAL: Duration = Duration::from_millis(500);
@@ -63,8 +63,8 @@ pub(crate) async fn probe_leader(state: Arc<ReplicationState>, http: HttpServerH
         remote.failed_probes = if probed.is_ok() { 0 } else { remote.failed_probes.saturating_add(1) };
         remote.is_replaceable = match probed {
             Err(ProbeFailure::NoAnswer(_)) => {
-                let patience = LEADER_FAILURES << REPLACEMENTS.load(Relaxed).min(MAX_PATIENCE_DOUBLINGS);
-                outage.get_or_insert_default().observe(evidence, patience as usize)
+                let threshold = LEADER_FAILURES << REPLACEMENTS.load(Relaxed).min(MAX_THRESHOLD_DOUBLINGS);
+                outage.get_or_insert_default().observe(evidence, threshold as usize)
             }
             _ => {
                 REPLACEMENTS.store(0, Relaxed);
@@ -92,13 +92,13 @@ struct Evidence {
 struct LeaderOutage(VecDeque<Evidence>);
 
 impl LeaderOutage {
-    /// Returns whether clients would be better served by this node, judging by the last `patience` probes.
+    /// Returns whether clients would be better served by this node, judging by the last `threshold` probes.
     ///
     /// This node may be the isolated one. So it must have been reached itself, and it leaves a leader that still commits
     /// alone unless clients have asked it for that leader.
-    fn observe(&mut self, now: Evidence, patience: usize) -> bool {
+    fn observe(&mut self, now: Evidence, threshold: usize) -> bool {
         self.0.push_back(now);
-        if self.0.len() <= patience {
+        if self.0.len() <= threshold {
             return false;
         }
         self.0.pop_front().is_some_and(|then| {

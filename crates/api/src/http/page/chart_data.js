@@ -100,7 +100,7 @@ export class ChartLayout {
   }
 
   /**
-   * Returns the fewest leading `candidates` that tell apart the rows of each x value, or else the first.
+   * Returns the fewest leading `candidates` that distinguish the rows of each x value, or else the first.
    * @param {number[]} candidates
    */
   #chooseKeys(candidates) {
