@@ -44,7 +44,10 @@ def limit_cores_if_memlock_is_low(worker: int) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    """Keeps the tests of a class on one xdist worker, and starts slow tests and large classes first."""
+    """Selects the tests of a short run, keeps a class on one xdist worker, and starts slow tests and large classes first."""
+    if not config.getoption("full"):
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("extended")])
+        items[:] = [item for item in items if not item.get_closest_marker("extended")]
     if not hasattr(config, "workerinput"):
         return
 

@@ -7,6 +7,7 @@ import time
 from urllib.parse import quote
 
 import pyarrow
+import pytest
 import streamcast as sc
 
 from batch_api.batch_api_case import ApiCase
@@ -16,6 +17,8 @@ from support.broker import parsed, with_timeout
 from support.lake_broker import LakeBroker
 from support.lake_case import AsyncCase, SharedBucketMixin, s3_env, s3_head
 from support.settings import BINARY
+
+pytestmark = pytest.mark.extended
 
 ID, TEXT = {"type": "integer"}, {"type": ["string", "null"]}
 FIRST, SECOND, THIRD = schema(id=ID, name=TEXT), schema(id=ID, name=TEXT, venue=TEXT), schema(venue=TEXT, id=ID)

@@ -13,7 +13,7 @@ from support import s3
 from support.cluster import TIMEOUT_S, Cluster
 from support.settings import FULL, size
 
-pytestmark = [pytest.mark.exclusive, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.extended, pytest.mark.exclusive, pytest.mark.timeout(3600)]
 
 BATCH_ROWS, ROW_BYTES = 256, 1024
 #: The short form lowers the limit of the log's size instead of exceeding the default.

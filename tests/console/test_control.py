@@ -4,9 +4,12 @@ import json
 import re
 import urllib.request
 
+import pytest
 from playwright.sync_api import expect
 
 from console.browser import BrokerPage, SampleProxy
+
+pytestmark = pytest.mark.extended
 
 SCHEMA = {"type": "object", "properties": {"id": {"type": "integer"}, "note": {"type": ["string", "null"]}}, "required": ["id"]}
 

@@ -4,11 +4,14 @@ import json
 import re
 import subprocess
 
+import pytest
 from playwright.sync_api import expect
 
 from console.broker import Broker
 from console.browser import Page, SampleProxy
 from support.settings import BINARY
+
+pytestmark = pytest.mark.extended
 
 # Periodic flushing is disabled, so that the sealed and published offsets are deterministic.
 CONFIG = """

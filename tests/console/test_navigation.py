@@ -4,11 +4,14 @@ import json
 import re
 from urllib.parse import quote
 
+import pytest
 from playwright.sync_api import expect
 
 from console.broker import CONFIG, Broker
 from console.browser import Page
 from support.settings import BINARY
+
+pytestmark = pytest.mark.extended
 
 ODD_NAME = "<img src=x>?#% é"
 

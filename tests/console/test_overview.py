@@ -6,11 +6,14 @@ import re
 import time
 import unittest
 
+import pytest
 from playwright.sync_api import expect
 
 from console.browser import WAIT_MS, Page, SampleProxy
 from console.demo import Demo
 from support.settings import BINARY
+
+pytestmark = pytest.mark.extended
 
 #: HOST:PORT of a running demo for the overview tests. By default they start their own.
 ADDRESS = os.environ.get("CONSOLE_ADDRESS")

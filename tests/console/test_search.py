@@ -4,9 +4,12 @@ import re
 from datetime import UTC, datetime, timedelta, timezone
 from urllib.request import urlopen
 
+import pytest
 from playwright.sync_api import expect
 
 from console.browser import BrokerPage
+
+pytestmark = pytest.mark.extended
 
 TRADES = {"type": "object", "required": ["symbol", "price", "size", "open"], "properties": {
     "symbol": {"type": "string"}, "price": {"type": "number"}, "size": {"type": "integer"}, "open": {"type": "boolean"}}}

@@ -10,11 +10,14 @@ import sys
 import urllib.error
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import expect
 
 from console.broker import Broker
 from console.browser import WAIT_MS, BrokerPage, Page
 from support.settings import BINARY
+
+pytestmark = pytest.mark.extended
 
 CONSTRAINED = {
     "side": {"type": "string", "enum": ["buy", "sell"]},

@@ -1,8 +1,11 @@
 """Browser tests of the SQL page's chart."""
 
+import pytest
 from playwright.sync_api import expect
 
 from console.sql_page import PIXELS, SqlPage, query_route
+
+pytestmark = pytest.mark.extended
 
 BARS = """SELECT symbol, time_bucket('1 minute', at) AS minute, first(price, at) AS open, max(price) AS high, min(price) AS low,
 last(price, at) AS close FROM ticks GROUP BY 1, 2 ORDER BY 1, 2"""

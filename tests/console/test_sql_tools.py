@@ -4,11 +4,14 @@ import json
 import re
 
 import pyarrow.parquet
+import pytest
 from playwright.sync_api import expect
 
 from console.broker import Broker
 from console.sql_page import BIG, CONFIG, HeldQueries, SqlPage, ticks
 from support.settings import BINARY
+
+pytestmark = pytest.mark.extended
 
 ODD_SCHEMA = {"type": "object", "properties": {"<b>it's</b>": {"type": ["string", "null"]}}}
 ODD_STREAM = f"[[stream]]\nname = 'btc-usd'\nschema = '''{json.dumps(ODD_SCHEMA)}'''\n"

@@ -40,6 +40,8 @@ from support.settings import REPOSITORY
 DEFAULT_PORT = "8765"
 POSTGRES_PORT = "8432"
 TIMEOUT_S = 90
+#: DuckDB draws a progress bar on standard output once a query has run for two seconds.
+PROGRESS_BAR = re.compile(r"\s*\d+% ▕.*\n?")
 #: Programs that change the host, need the network or build the project.
 SKIPPABLE = {"sudo", "systemctl", "journalctl", "podman", "docker", "cargo", "pip"}
 INTERPRETERS = {
@@ -275,7 +277,7 @@ class Terminal:
             return self.shell(block.code)
         process = self.start(block)
         assert process.popen.wait(TIMEOUT_S) == 0, f"{block.location} failed: {process.report()}"
-        return process.output()
+        return PROGRESS_BAR.sub("", process.output())
 
     def run_until_broker_starts(self, blocks: list[Block]) -> list[Block]:
         """Runs a page up to and including its first start of the broker. Returns the remaining blocks."""

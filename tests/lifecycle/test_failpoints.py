@@ -5,6 +5,8 @@ import pytest
 from lifecycle import driver
 from support.settings import size
 
+pytestmark = pytest.mark.extended
+
 #: A broker serves the result of every N-th failpoint, and of the last.
 SERVE_EVERY = size("SERVE_EVERY", short=16, full=4)
 

@@ -7,9 +7,13 @@ import shutil
 import tempfile
 from pathlib import Path
 
+import pytest
+
 from support.lake_broker import LakeBroker, until
 from support.lake_case import AsyncCase
 from support.lake_commands import SEAL_ONLY, command, publish_and_back_up
+
+pytestmark = pytest.mark.extended
 
 
 class PersistentFaultTests(AsyncCase):

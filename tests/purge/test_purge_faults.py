@@ -8,6 +8,7 @@ import time
 from contextlib import closing, contextmanager, suppress
 
 import pyarrow.parquet as pq
+import pytest
 
 from support import s3
 from support.batch_api_client import Api
@@ -15,6 +16,8 @@ from support.lake_broker import LakeBroker, until
 from support.lake_case import SharedBucketMixin, s3_env, s3_head
 from support.lake_commands import CommandCase, call, is_purged, killed_at, log_ending_commands, undeclare
 from support.stored import properties, query
+
+pytestmark = pytest.mark.extended
 
 NO_COMPACTION = "flush_every_s = 0.1, seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, compact_min_files = 50, " \
            "snapshot_retention_s = 2"

@@ -10,7 +10,7 @@ from relay.fault_run import FAULTS
 from support.settings import seed, size
 
 # Every wait in a run has its own timeout.
-pytestmark = [pytest.mark.exclusive, pytest.mark.timeout(4 * 3600)]
+pytestmark = [pytest.mark.extended, pytest.mark.exclusive, pytest.mark.timeout(4 * 3600)]
 
 
 def test_subscribers_end_with_the_rows_of_the_origin(namespaces, tmp_path):  # noqa: F811

@@ -7,6 +7,8 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from restore.test_metadata_replica import BucketPrefixMixin, document
 from support import malformed_files as crafted
 from support import s3
@@ -15,6 +17,8 @@ from support.disks import locked, unmounted
 from support.lake_broker import EAGER, LakeBroker, offsets_of, until
 from support.lake_case import s3_env, s3_head
 from support.lake_commands import STALE_ROOT_ERROR, CommandCase, call, command, delete, publish_and_back_up, restore_backup, undeclare, wait_until_fenced
+
+pytestmark = pytest.mark.extended
 
 HINT = "t.metadata/version-hint.text"
 

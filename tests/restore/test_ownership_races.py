@@ -6,10 +6,14 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
+import pytest
+
 from support import s3
 from support.lake_broker import LakeBroker, until
 from support.lake_case import SharedBucketMixin, s3_env, s3_head
 from support.lake_commands import CommandCase, call, command, delete, log_ending_commands, undeclare
+
+pytestmark = pytest.mark.extended
 
 RECORD, TABLE_VERSION, HINT = "/t/.ownership$", r"/metadata/\d+.*json$", "/t.metadata/version-hint.text$"
 
