@@ -52,8 +52,8 @@ pub use streamcast_config::{
     EXAMPLE_CONFIG, IoBackend, KeepaliveConfig, KernelTlsMode, LogLevel, LoggingConfig, MemoryConfig, QueryConfig,
     Quota, QuotaConfig, QuotaLimits, RelayConfig, ReplicationConfig, ReplicationGroupConfig, ReplicationMode,
     S3AccessConfig, SlowSubscriberPolicy, StatsEndpoint, StorageProfile, StreamCompletenessCheckConfig, StreamConfig,
-    StreamLimitsConfig, StreamRegistryConfig, TableMaintenanceConfig, TlsFilesConfig,
+    StreamLimitsConfig, StreamRegistryConfig, TableMaintenanceConfig, TlsFilesConfig, ViewConfig,
 };
-pub use streamcast_proto::ColumnRolesUpdate;
-pub use streamcast_streams::{AdminError, AdminErrorKind, ServiceError};
+pub use streamcast_proto::{ColumnRolesUpdate, ViewKind};
+pub use streamcast_streams::{AdminError, AdminErrorKind, ServiceError, ViewChange, ViewReport};
 pub use streamcast_sys::AccountingAllocator;

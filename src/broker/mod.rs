@@ -29,7 +29,7 @@ pub(crate) use host::limits::{check_thread_limit, locked_bytes_needed};
 pub(crate) use host::signals::{ignore_sigxfsz, is_sighup_ignored, with_signals_blocked};
 pub(crate) use node_admin::{BrokerStatus, ReplicationStatus, client_url};
 pub(crate) use preflight::{check_config, config_warnings};
-pub(crate) use query::local_sql_service;
+pub(crate) use query::{local_sql_service, local_view_planner};
 pub use replication::NodeError;
 pub(crate) use replication::etcd_access;
 pub(crate) use server::{ConfigLoader, announce, serve};

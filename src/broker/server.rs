@@ -56,7 +56,7 @@ use super::host::limits;
 use super::host::sockets::{BoundSockets, RetainedListeners, listen_for_postgres};
 use super::host::unix_socket::UnixSocketListener;
 use super::node_admin::{BrokerNodeAdmin, client_url};
-use super::query::{PostgresServer, broker_sql_service};
+use super::query::{PostgresServer, ViewService, broker_sql_service, start_views};
 use super::replication::{NodeRouter, ReplicationNode, probe_leader};
 use super::root_watchdog::DataRootWatchdog;
 use super::{placement, security};
@@ -71,6 +71,8 @@ pub(crate) struct RunningBroker {
     plan: ThreadCpuAssignment,
     node: Arc<Watched<NodeStatus>>,
     process: Arc<ProcessState>,
+    /// `None` once the shutdown has begun.
+    views: Option<ViewService>,
     http: HttpServerHandle,
     postgres: Option<PostgresServer>,
     peers: Vec<ShardHandle<SessionInboxMessage>>,
@@ -219,7 +221,9 @@ impl RunningBroker {
         free_sockets();
         // Bind the socket before clients can connect, so that a command that follows them waits instead of failing.
         let admin_socket = AdminSocketPath::open(&root).and_then(|socket| Ok((socket.bind()?, socket)));
+        let views = Some(start_views(&services.streams, &plan, http.runtime()));
         let mut broker = Self {
+            views,
             addresses: sockets.addresses.clone(),
             plan,
             node: Arc::clone(&process.node),
@@ -288,6 +292,9 @@ impl RunningBroker {
         if let Some(node) = &mut self.replication {
             node.attach(&self.streams)?;
         }
+        if !self.streams.is_follower() {
+            self.declare_views()?;
+        }
         let mut listening = sockets.listen(config, self.plan.shards.len())?;
         if self.host.may_restart {
             self.retained_listeners = Some(listening.retain(&self.addresses, self.control_address)?);
@@ -329,6 +336,16 @@ impl RunningBroker {
         launcher.start(listening, inboxes, context, &mut self.threads)
     }
 
+    /// Creates the configured views. Only an invalid one fails the start; the others are retried.
+    fn declare_views(&mut self) -> Result<(), BrokerError> {
+        match self.services.streams.declare_configured_views() {
+            Err(error) if error.is_invalid_request() => return Err(error.into()),
+            Err(_) => self.views.iter_mut().for_each(ViewService::declare_in_background),
+            Ok(()) => {}
+        }
+        Ok(())
+    }
+
     fn start_postgres(&mut self, socket: Option<(SocketAddr, TcpListener)>) -> Result<(), BrokerError> {
         let Some((address, listener)) = socket else { return Ok(()) };
         let plan = self.plan.clone();
@@ -357,7 +374,8 @@ impl RunningBroker {
 
     /// Tears down a partly started broker. The HTTP thread is joined so that it does not drop the last reference to the
     /// table maintenance service, whose Tokio runtime cannot be shut down from async code.
-    fn abort_start(self, error: BrokerError) -> BrokerError {
+    fn abort_start(mut self, error: BrokerError) -> BrokerError {
+        self.views = None;
         let failed = join_shards(&self.peers, self.threads);
         let _secondary_error = self.http.stop(Duration::ZERO);
         failed.unwrap_or(error)

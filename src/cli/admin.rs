@@ -174,8 +174,14 @@ impl AdminTarget {
                 ) {
                     ensure_data_root_exists(&config.root)?;
                 }
-                let result = execute_offline(config, request, AdminCall { is_visible: &|_| true, progress })
-                    .map_err(AdminError::from);
+                let planner = crate::broker::local_view_planner(config);
+                let call = AdminCall {
+                    is_visible: &|_| true,
+                    may_read: &|_| true,
+                    view_planner: planner.as_deref(),
+                    progress,
+                };
+                let result = execute_offline(config, request, call).map_err(AdminError::from);
                 result.map_err(AdminCallError::Operation).and_then(decode)
             }
         })

@@ -7,7 +7,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use super::commands::{
     accept_loss, alter, backup, cluster, connections, create, delete, demo, doctor, erase, flush, ingest, keys,
     maintain, migrate, publish, publishers, query, relay, restore, retain, retire, schema, serve, show, streams,
-    subscribe, upgrade,
+    subscribe, upgrade, views,
 };
 use super::exit::CliExitCode;
 use super::help::{examples_and_exit_codes, with_grouped_commands};
@@ -57,6 +57,9 @@ enum CliCommand {
     Retire(retire::RetireStreamCommandArgs),
     Revive(retire::ReviveStreamCommandArgs),
     Delete(delete::DeleteStreamCommandArgs),
+    Pause(views::PauseViewCommandArgs),
+    Resume(views::ResumeViewCommandArgs),
+    Rebuild(views::RebuildViewCommandArgs),
     Connections(connections::ConnectionsCommandArgs),
     Publishers(publishers::PublishersCommandArgs),
     Erase(erase::EraseCommandArgs),
@@ -119,6 +122,9 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Migrate(args)) => migrate::run(args),
         Some(CliCommand::Retire(args)) => retire::retire(args),
         Some(CliCommand::Revive(args)) => retire::revive(args),
+        Some(CliCommand::Pause(args)) => views::pause(args),
+        Some(CliCommand::Resume(args)) => views::resume(args),
+        Some(CliCommand::Rebuild(args)) => views::rebuild(args),
         Some(CliCommand::Alter(args)) => alter::run(args),
         Some(CliCommand::Retain(args)) => retain::run(args),
         Some(CliCommand::Erase(args)) => erase::run(args),

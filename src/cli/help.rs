@@ -10,8 +10,11 @@ use super::exit::EXIT_CODES;
 pub const COMMAND_GROUPS: [(&str, &[&str]); 4] = [
     ("Serve, publish, subscribe and query", &["serve", "relay", "demo", "publish", "subscribe", "query"]),
     (
-        "Manage streams, with or without a running broker",
-        &["create", "streams", "show", "ingest", "migrate", "alter", "retain", "flush", "retire", "revive", "delete"],
+        "Manage streams and views, with or without a running broker",
+        &[
+            "create", "streams", "show", "ingest", "migrate", "alter", "retain", "flush", "retire", "revive", "delete",
+            "pause", "resume", "rebuild",
+        ],
     ),
     ("Operate a broker", &["connections", "publishers", "erase", "amend", "cluster", "keys", "backup", "upgrade"]),
     ("Diagnose and recover", &["doctor", "schema", "restore", "maintain", "accept-loss"]),

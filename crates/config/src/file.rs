@@ -30,6 +30,7 @@ use super::stream::StreamTomlSection;
 use super::values::{
     BoundedBytes, BoundedInt, SpannedTomlTable, TomlTable, WholeSeconds, convert_value, keyword, read_section,
 };
+use super::view::ViewTomlSection;
 
 /// Maximum size of a configuration or schema file.
 const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -93,6 +94,8 @@ struct TopLevelTomlKeys {
     quotas: Option<TomlTable<QuotasTomlSection>>,
     #[serde(default)]
     stream: Vec<TomlTable<StreamTomlSection>>,
+    #[serde(default)]
+    view: Vec<TomlTable<ViewTomlSection>>,
 }
 
 /// Reads a UTF-8 file of at most [`MAX_FILE_BYTES`].
@@ -174,6 +177,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
         query: top.query.map_or(default.query, |query| query.0.resolve(default.query)),
         quotas: top.quotas.map_or(default.quotas, |quotas| quotas.0.resolve()),
         streams: Vec::new(),
+        views: Vec::new(),
     };
 
     config.place_tables_in_group();
@@ -188,6 +192,18 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
         // The nodes of all groups can share one list of streams.
         if config.foreign_group(&stream.name).is_none() {
             config.streams.push(stream);
+        }
+    }
+    name_offsets.clear();
+    for TomlTable(section) in top.view {
+        let name_span = section.name.span();
+        let view = section.resolve(document)?;
+        if let Some(first) = name_offsets.insert(view.name.clone(), name_span.start) {
+            let (name, line) = (abbreviate(&view.name), document.line_of(first));
+            return Err(document.error(name_span, &ConfigErrorKind::DuplicateStream { name, line }));
+        }
+        if config.foreign_group(&view.name).is_none() {
+            config.views.push(view);
         }
     }
     Ok(config)

@@ -27,6 +27,7 @@ mod stream;
 mod units;
 mod validate;
 mod values;
+mod view;
 
 pub use access::{AuthConfig, KernelTlsMode, TlsFilesConfig};
 pub use disk::DiskConfig;
@@ -52,6 +53,7 @@ pub use streamcast_sys::CpuAffinityOptions;
 pub use units::{Limit, format_size, parse_duration_us, parse_max_age, parse_max_bytes, retention_update};
 pub use validate::EXAMPLE_CONFIG;
 pub use validate::load_schema;
+pub use view::ViewConfig;
 
 #[cfg(test)]
 mod tests;

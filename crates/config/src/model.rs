@@ -94,6 +94,8 @@ pub struct BrokerConfig {
     pub quotas: QuotaConfig,
     /// Statically declared streams, in file order. Names are unique.
     pub streams: Vec<StreamConfig>,
+    /// Views that are created if they are missing, in this order.
+    pub views: Vec<crate::ViewConfig>,
 }
 
 impl BrokerConfig {
@@ -102,7 +104,7 @@ impl BrokerConfig {
         macro_rules! differing {
             ($($field:ident),*) => {{
                 // The pattern makes the compiler check that the list is complete.
-                let Self { $($field,)* streams: _ } = self;
+                let Self { $($field,)* streams: _, views: _ } = self;
                 [$((*$field != new.$field).then_some(stringify!($field))),*].into_iter().flatten().collect()
             }};
         }
@@ -154,6 +156,7 @@ impl Default for BrokerConfig {
             query: QueryConfig::default(),
             quotas: QuotaConfig::default(),
             streams: Vec::new(),
+            views: Vec::new(),
         }
     }
 }

@@ -152,6 +152,9 @@ pub use storage::publisher_state::{IdempotencyReceiptRecord, PublisherMarkRecord
 pub use storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotentRequestKind};
 pub use storage::rollback::JournalFormat;
 pub use storage::root_lock::{DataRootLock, ROOT_LOCK_FILE, ReservedDataRoot, is_file_locked};
+pub use storage::views::{
+    ExportedView, RETENTION_STOPS_KEY, RetentionStops, VIEW_STATE_PREFIX, ViewCommit, ViewProgressChange,
+};
 pub use unique::{KeyHash, UniqueKeyFilter};
 pub use vfs::fatal::StorageFaultWatch;
 pub use vfs::wal_index::open_sqlite_database;

@@ -103,6 +103,7 @@ pub use stream::roles::{
     ColumnRoles, ColumnRolesUpdate, DEFAULT_UNIQUE_WINDOW_US, InvalidColumnRole, UniqueKey, resolve_stream_key,
 };
 pub use stream::time_bound::{InvalidTimeBound, TimeBound};
+pub use stream::view::{ViewDefinition, ViewDescription, ViewKind, ViewSource, ViewStart};
 pub use text::is_unprintable;
 pub use unix_peer::{format_peer, unix_peer_ip, unix_peer_uid};
 pub use value::{

@@ -149,6 +149,12 @@ struct EngineResources {
     template: OnceCell<SessionTemplate>,
 }
 
+impl EngineResources {
+    async fn template(&self) -> Result<&SessionTemplate, QueryError> {
+        self.template.get_or_try_init(|| async { SessionTemplate::new(&self.limits) }).await
+    }
+}
+
 /// A runtime whose drop does not block, so that it can be dropped on another runtime.
 struct EngineRuntime {
     handle: Handle,
@@ -226,6 +232,32 @@ impl QueryEngine {
         }
     }
 
+    /// Returns the engine's runtime, and starts it if necessary. Its threads have the stack that planning needs.
+    ///
+    /// # Errors
+    /// Fails if the threads cannot be started.
+    pub fn runtime_handle(&self) -> Result<Handle, QueryError> {
+        Ok(self.runtime()?.handle.clone())
+    }
+
+    pub(crate) async fn template(&self) -> Result<&SessionTemplate, QueryError> {
+        self.resources.template().await
+    }
+
+    pub(crate) fn limits(&self) -> &QueryLimits {
+        &self.resources.limits
+    }
+
+    pub(crate) fn files(&self) -> &Arc<FileCache> {
+        &self.resources.files
+    }
+
+    /// Returns the control of work that has the memory limits of a query, but neither a timeout nor a slot.
+    pub(crate) fn unlimited_control(&self) -> Arc<QueryControl> {
+        let cancellation = CancellationToken::new(std::time::Instant::now() + 100 * MAX_TIMEOUT, MAX_TIMEOUT);
+        Arc::new(QueryControl::new(cancellation.into(), QueryHeap::new(&self.budget, self.limits()).into(), None))
+    }
+
     fn spawn(&self, source: Arc<dyn StreamSource>, request: QueryRequest) -> Result<QueryOutput, QueryError> {
         let runtime = self.runtime()?;
         let resources = self.resources.clone();
@@ -289,8 +321,8 @@ async fn run_query(
     let slot = timeout(ADMISSION_WAIT, resources.slots.clone().acquire_owned()).await;
     let busy = || QueryError::Busy(format!("{} queries are already running", limits.max_concurrent));
     let slot = slot.ok().and_then(Result::ok).ok_or_else(busy)?;
-    let control = Arc::new(QueryControl::new(cancellation.clone(), heap.clone(), slot));
-    let template = resources.template.get_or_try_init(|| async { SessionTemplate::new(limits) }).await?;
+    let control = Arc::new(QueryControl::new(cancellation.clone(), heap.clone(), Some(slot)));
+    let template = resources.template().await?;
     let mut batches = template.execute(source, request, &resources.files, &control).await?;
     let mut encoder = ResultEncoder::new(request.format, &batches.schema())?;
     let mut chunk = Vec::new();

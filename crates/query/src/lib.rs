@@ -8,6 +8,7 @@
 //! | Run a query | [`QueryEngine`], [`QueryRequest`], [`QueryOutput`] |
 //! | Provide streams | [`StreamSource`], [`StreamSnapshot`], [`RowPageReader`] |
 //! | Read published tables without a broker | [`PublishedSource`], [`PublishedStream`] |
+//! | Evaluate a view incrementally | [`ViewPlan`], [`ViewState`] |
 //! | Read rows in offset order | [`StreamSnapshot::into_pages`] |
 //!
 //! # Invariants
@@ -48,6 +49,7 @@
 mod catalog;
 mod engine;
 mod error;
+mod incremental;
 mod message;
 mod output;
 pub mod postgres;
@@ -62,6 +64,9 @@ mod tables;
 
 pub use engine::{QueryEngine, QueryEngineStats, QueryLimits, QueryOutput, QueryRequest};
 pub use error::QueryError;
+pub use incremental::{
+    ResultRows, ResultStream, SourceRows, SourceStream, ViewPlan, ViewState, WindowBounds, WindowsSeen,
+};
 pub use output::OutputFormat;
 pub use published::{PublishedSource, PublishedStream};
 pub use source::{LogSnapshot, RowPage, RowPageReader, StreamSnapshot, StreamSource, UnsealedRows};

@@ -128,7 +128,7 @@ impl SessionTemplate {
         started.await.map_err(QueryError::from_datafusion)
     }
 
-    fn query_state(&self, is_optimized: bool, control: &Arc<QueryControl>) -> SessionState {
+    pub(crate) fn query_state(&self, is_optimized: bool, control: &Arc<QueryControl>) -> SessionState {
         let mut analyzer_rules = Analyzer::new().rules;
         analyzer_rules.insert(0, Arc::new(DialectAnalyzer));
         analyzer_rules.push(Arc::new(GuardCalls(control.clone())));
@@ -144,7 +144,7 @@ impl SessionTemplate {
 }
 
 /// Checks a new plan, completes it, and adapts the options of its session to it.
-fn analyzable(plan: LogicalPlan, state: &mut SessionState) -> DataFusionResult<LogicalPlan> {
+pub(crate) fn analyzable(plan: LogicalPlan, state: &mut SessionState) -> DataFusionResult<LogicalPlan> {
     SQLOptions::new().with_allow_ddl(false).with_allow_dml(false).with_allow_statements(false).verify_plan(&plan)?;
     sandbox::check_plan(&plan)?;
     let options = state.config_mut().options_mut();

@@ -56,6 +56,8 @@ pub struct StreamSnapshot {
     pub offsets: Range<i64>,
     /// Offsets of erased rows, in any order. Files and unsealed ranges may still contain them.
     pub erased: Vec<Range<i64>>,
+    /// If set, the table has only the last row for each value of these columns.
+    pub latest_by: Option<Vec<String>>,
     /// The stream's logs, oldest first.
     pub logs: Vec<LogSnapshot>,
     /// Client for the files in a bucket. `file://` URIs are read directly.

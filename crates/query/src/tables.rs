@@ -9,8 +9,10 @@ use datafusion::common::TableReference;
 use datafusion::datasource::{ViewTable, provider_as_source};
 use datafusion::error::Result as DataFusionResult;
 use datafusion::execution::SessionState;
-use datafusion::logical_expr::LogicalPlanBuilder;
+use datafusion::functions_aggregate::min_max::max;
+use datafusion::logical_expr::{JoinType, LogicalPlanBuilder, ident};
 use datafusion::sql::parser::Statement;
+use streamcast_columnar::OFFSET_COLUMN;
 
 use crate::catalog::{Catalog, is_base_table, is_catalog_relation, stream_name};
 use crate::engine::QueryRequest;
@@ -18,6 +20,9 @@ use crate::error::QueryError;
 use crate::scan::{FileCache, StreamTable};
 use crate::source::StreamSource;
 use crate::sql::ParsedStatement;
+
+/// No column of a stream can have this name, because of its quote.
+const LAST_OFFSET: &str = "last \"offset";
 
 /// The snapshots and the catalog of one query.
 pub(crate) struct QueryTables {
@@ -123,16 +128,27 @@ impl QueryTables {
     }
 }
 
-/// Returns a view of the rows of `table` that satisfy `condition`, or the table itself if there is none.
+/// Returns a view of the current rows of `table` that satisfy `condition`, or the table itself if those are all.
 fn narrow(
     state: &SessionState,
     table: Arc<StreamTable>,
     condition: Option<&str>,
 ) -> DataFusionResult<Arc<dyn TableProvider>> {
-    let Some(condition) = condition else { return Ok(table) };
-    let scan = LogicalPlanBuilder::scan(TableReference::bare(table.name()), provider_as_source(table), None)?;
-    let condition = state.create_logical_expr(condition, scan.schema())?;
-    Ok(Arc::new(ViewTable::new(scan.filter(condition)?.build()?, None)))
+    if condition.is_none() && table.latest_by().is_none() {
+        return Ok(table);
+    }
+    let mut rows =
+        LogicalPlanBuilder::scan(TableReference::bare(table.name()), provider_as_source(table.clone()), None)?;
+    if let Some(key) = table.latest_by() {
+        let last_offset = max(ident(OFFSET_COLUMN)).alias(LAST_OFFSET);
+        let latest = rows.clone().aggregate(key.iter().map(ident), [last_offset])?.project([ident(LAST_OFFSET)])?;
+        rows = rows.join_on(latest.build()?, JoinType::LeftSemi, [ident(OFFSET_COLUMN).eq(ident(LAST_OFFSET))])?;
+    }
+    if let Some(condition) = condition {
+        let condition = state.create_logical_expr(condition, rows.schema())?;
+        rows = rows.filter(condition)?;
+    }
+    Ok(Arc::new(ViewTable::new(rows.build()?, None)))
 }
 
 /// Returns the distinct names in the statement's `FROM` clauses, except those of common table expressions.

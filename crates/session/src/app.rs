@@ -262,6 +262,10 @@ impl PubSubSessionHandler {
             if let Some((at_us, end_offset)) = stream.retired {
                 return Err(WebSocketCloseReason::StreamRetired { at_us, end_offset });
             }
+            if stream.view.is_some() {
+                let detail = "the stream is a view; publish to its source".to_owned();
+                return Err(WebSocketCloseReason::BadRequest { detail });
+            }
             // Clients retry after this close code, and may then reach the stream's new owner.
             if stream.shared.status.get().is_fenced {
                 return Err(WebSocketCloseReason::StreamStopping);

@@ -10,7 +10,7 @@ use crossbeam_channel::{Receiver, Sender};
 use streamcast_journal::RetentionFloor;
 use streamcast_proto::{
     ColumnHistory, ColumnRoles, CompiledFilter, EventTimeColumn, FilterError, OffsetQueryParam, ParsedRowFilter,
-    ReplayStartPosition, Schema,
+    ReplayStartPosition, Schema, ViewDefinition,
 };
 use streamcast_seek::KeyIndex;
 use streamcast_sys::{BudgetReservation, ChangeSignal, MemoryConsumer, SharedMemoryBudget, SharedStreamState};
@@ -92,6 +92,8 @@ pub struct ServedStream {
     pub settings: StreamSettings,
     /// For a retired stream, which accepts no rows: the retirement time in microseconds and the end offset.
     pub retired: Option<(i64, i64)>,
+    /// For a view, which accepts no rows from clients: its definition when it entered service.
+    pub view: Option<Arc<ViewDefinition>>,
     /// Index of the shard that orders all rows of this stream, if it is live-only.
     pub home_shard: usize,
     /// The state that all threads share, and the metrics.
@@ -338,6 +340,7 @@ impl ServedStreamsSnapshot {
             roles: ColumnRoles::default(),
             event_time: None,
             key_index: None,
+            view: None,
             settings: stopped.settings.clone(),
             shared: Arc::clone(&stopped.shared),
             waiting_shards: Default::default(),

@@ -8,6 +8,7 @@
 //! | `operations` | [`AdminRequest`], [`AdminCall`] | One file per change to a stream: create, alter, migrate, delete |
 //! | `entries` | [`StreamService`], [`DurableStream`] | Inserts, reads, erasures and validators |
 //! | `manager` | [`StreamManager`] | Starts, pauses and stops streams, and holds the lock of each name |
+//! | `views` | [`ViewArgs`], [`ViewChange`] | Creation and settings of views, and their commits |
 //! | `registry` | [`StreamRegistry`] | Declarations of the control API, and their reconciliation |
 //!
 //! # Invariants
@@ -24,6 +25,7 @@ mod load;
 mod manager;
 mod operations;
 mod registry;
+mod views;
 
 pub use entries::blocking::try_spawn_blocking;
 pub use entries::body::parse_json_object;
@@ -104,3 +106,8 @@ pub use registry::store::{
 pub use registry::validate::{StreamChangeRequest, revision_etag};
 pub use registry::view::{BrokerCapabilities, DeclaredStreamPage, DeclaredStreamView, OperationView};
 pub use streamcast_lake::StreamLogs;
+pub use views::commit::MAX_VIEW_ERASURE_ROWS;
+pub use views::define::{ViewArgs, ViewPlanner};
+pub use views::report::ViewReport;
+pub use views::settings::ViewChange;
+pub use views::signals::ViewSignals;

@@ -38,6 +38,7 @@ mod telemetry;
 mod throttling;
 mod tls_roots;
 mod upstream_links;
+mod view_progress;
 mod watched;
 mod writeback;
 
@@ -78,5 +79,6 @@ pub use telemetry::{
 pub use throttling::{ThrottlePriority, enable_throttle, throttle, with_priority};
 pub use tls_roots::{crypto_provider, install_crypto_provider, system_root_certificates, tls_client_config};
 pub use upstream_links::{UpstreamLinkStatus, UpstreamLinks};
+pub use view_progress::{ViewActivity, ViewProgress, ViewStatus};
 pub use watched::{ByteState, ChangeSignal, Watched};
 pub use writeback::{IncrementalWriteback, IncrementalWritebackWriter, copy_with_writeback};

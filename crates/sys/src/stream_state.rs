@@ -77,6 +77,8 @@ pub struct SharedStreamState {
     pub(crate) lag: SubscriberLagState,
     /// State of the stream's Parquet files and Iceberg table.
     pub lake: TableProgress,
+    /// Progress of the stream's query, if it is a view.
+    pub view: crate::ViewProgress,
     /// The stream's metrics.
     pub metrics: StreamCounters,
     /// Set if the stream is relayed.
@@ -109,6 +111,7 @@ impl SharedStreamState {
             queued_rows: AtomicI64::new(0),
             lag: SubscriberLagState::default(),
             lake: TableProgress::default(),
+            view: Default::default(),
             metrics: StreamCounters::default(),
             upstream: None,
         }

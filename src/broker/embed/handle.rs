@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::{FutureExt as _, TryStreamExt as _};
 use serde::de::DeserializeOwned;
 use streamcast_api::{NodeAdmin, SqlCaller, SqlError, SqlRequest, SqlService};
-use streamcast_config::StreamConfig;
+use streamcast_config::{StreamConfig, ViewConfig};
 use streamcast_journal::JobSender;
 use streamcast_proto::{is_internal_stream, json};
 use streamcast_session::{ServedStream, SessionInboxMessage, SharedServedStreams};
@@ -233,6 +233,16 @@ impl BrokerHandle {
             ..RestoreStreamArgs::default()
         };
         self.open(declared, OpenMode::OpenOrRestore(args)).await
+    }
+
+    /// Opens a view, and creates it if it is missing (docs/guides/views.md).
+    ///
+    /// # Errors
+    /// [`StreamError::Operation`] if the query cannot be a view, or a stream of the name has another.
+    pub async fn open_view(&self, declared: ViewConfig) -> Result<StreamHandle, StreamError> {
+        let name = declared.name.clone();
+        self.0.run_blocking(move |services| Ok(services.streams.declare_view(&declared)?)).await?;
+        self.stream(&name).await
     }
 
     async fn open(&self, declared: StreamConfig, mode: OpenMode) -> Result<StreamHandle, StreamError> {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use streamcast_columnar::IngestOptions;
 use streamcast_proto::{ColumnRolesUpdate, RetentionUpdate};
 use streamcast_streams::{
-    AlterArgs, FileLoad, LocalLoadTarget, MigrateArgs, ServiceError, StreamRef, StreamService, lifecycle_error,
-    load_files,
+    AlterArgs, FileLoad, LocalLoadTarget, MigrateArgs, ServiceError, StreamRef, StreamService, ViewChange, ViewReport,
+    lifecycle_error, load_files,
 };
 use streamcast_table::InputFile;
 
@@ -107,6 +107,23 @@ impl StreamHandle {
     /// [`StreamError::Operation`] if the stream is not retired.
     pub async fn revive(&self) -> Result<(), StreamError> {
         self.run(|service, stream| service.revive(stream)).await.map(drop)
+    }
+
+    /// Pauses, resumes or rebuilds a view.
+    ///
+    /// # Errors
+    /// [`StreamError::Operation`] if the stream is not a view.
+    pub async fn change_view(&self, change: ViewChange) -> Result<(), StreamError> {
+        self.run(move |service, stream| service.change_view(stream, change)).await
+    }
+
+    /// Returns the definition and the progress of a view, or `None` for another stream.
+    ///
+    /// # Errors
+    /// Fails if the stream is out of service.
+    pub async fn view(&self) -> Result<Option<ViewReport>, StreamError> {
+        let served = self.served().await?;
+        Ok(served.view.as_ref().map(|view| ViewReport::new(view, Some(&served.shared), &|_| true)))
     }
 
     /// Loads all rows of a CSV, NDJSON, Parquet or Arrow file, or none, and returns their number. That is 0 if the stream

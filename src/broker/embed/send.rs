@@ -86,6 +86,9 @@ impl StreamHandle {
             if served.retired.is_some() {
                 return Err(StreamError::Retired(served.name.clone()));
             }
+            if served.view.is_some() {
+                return Err(StreamError::Rejected(format!("stream {:?} is a view", served.name)));
+            }
             if frame == EMPTY_FRAME {
                 return Ok(self.end_offset().map(|end| end..end));
             }

@@ -1,4 +1,4 @@
-//! Takes the place of `service.rs` in a build without the `sql` feature.
+//! Takes the place of `service.rs` and `views.rs` in a build without the `sql` feature.
 
 use std::io;
 use std::net::TcpListener;
@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use streamcast_api::{HttpServerHandle, SqlError, SqlService};
 use streamcast_config::BrokerConfig;
-use streamcast_streams::StreamManager;
+use streamcast_streams::{StreamManager, StreamService, ViewPlanner};
 use streamcast_sys::ThreadCpuAssignment;
+use tokio::runtime::Handle;
 
 pub(crate) fn broker_sql_service(_: &Arc<StreamManager>, _: &ThreadCpuAssignment) -> Option<Arc<dyn SqlService>> {
     None
@@ -23,4 +24,18 @@ impl PostgresServer {
     pub(crate) fn start(_: TcpListener, _: HttpServerHandle, _: impl FnOnce()) -> io::Result<Self> {
         Err(io::Error::other(SqlError::not_built()))
     }
+}
+
+pub(crate) struct ViewService;
+
+impl ViewService {
+    pub(crate) fn declare_in_background(&mut self) {}
+}
+
+pub(crate) fn start_views(_: &Arc<StreamService>, _: &ThreadCpuAssignment, _: &Handle) -> ViewService {
+    ViewService
+}
+
+pub(crate) fn local_view_planner(_: &BrokerConfig) -> Option<Box<dyn ViewPlanner>> {
+    None
 }

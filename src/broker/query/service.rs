@@ -24,7 +24,7 @@ use streamcast_sys::{
 use super::source::{DataRootSource, check_queryable};
 
 /// Directory in the data root for spill files. No stream can have this name, because it starts with a dot.
-const SPILL_DIRECTORY: &str = ".query-spill";
+pub(super) const SPILL_DIRECTORY: &str = ".query-spill";
 
 /// The footer cache, and each query's copy of unsealed rows, may add this fraction to the memory limit of queries.
 const EXTRA_MEMORY_DIVISOR: usize = 32;
@@ -49,19 +49,29 @@ pub(crate) fn broker_sql_service(
     manager: &Arc<StreamManager>,
     plan: &ThreadCpuAssignment,
 ) -> Option<Arc<dyn SqlService>> {
-    let (config, plan) = (manager.config(), plan.clone());
+    let config = manager.config();
     let limits = limits(&config, clean_spill_directory(manager.lake().root()), plan.background.len());
     let new_source = data_root_sources(&config, &limits, manager.lake(), Arc::downgrade(manager));
-    let engine =
-        QueryEngine::new(limits).with_memory_budget(Arc::clone(&manager.process.memory)).on_thread_start(move || {
-            try_pin_current_thread(&plan.background);
-            lower_thread_priority(BackgroundNiceLevel::Lowest);
-            if plan.shares_background() {
-                enable_throttle();
-            }
-        });
+    let engine = background_engine(limits, manager, plan, BackgroundNiceLevel::Lowest);
     let manager = Arc::downgrade(manager);
     Some(Arc::new(EngineSqlService { engine, new_source, manager, _resources: Mutex::new(Box::new(())) }))
+}
+
+/// Creates an engine that runs on the broker's background cores, within its memory budget.
+pub(super) fn background_engine(
+    limits: QueryLimits,
+    manager: &StreamManager,
+    plan: &ThreadCpuAssignment,
+    priority: BackgroundNiceLevel,
+) -> QueryEngine {
+    let plan = plan.clone();
+    QueryEngine::new(limits).with_memory_budget(Arc::clone(&manager.process.memory)).on_thread_start(move || {
+        try_pin_current_thread(&plan.background);
+        lower_thread_priority(priority);
+        if plan.shares_background() {
+            enable_throttle();
+        }
+    })
 }
 
 /// Creates a SQL service in this process: on the location `published`, or else on the data root of `config`, which
@@ -114,7 +124,7 @@ fn clean_spill_directory(root: &Path) -> PathBuf {
     directory
 }
 
-fn limits(config: &BrokerConfig, spill_directory: PathBuf, threads: usize) -> QueryLimits {
+pub(super) fn limits(config: &BrokerConfig, spill_directory: PathBuf, threads: usize) -> QueryLimits {
     let disk = spill_directory.parent().and_then(|parent| DiskSpace::measure(parent).ok());
     let max_spill_bytes = config.query.max_spill_bytes(disk.map_or(0, |disk| disk.total_bytes));
     let memory_bytes = config.query.max_memory_bytes(&config.memory) as usize;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use streamcast_lake::{LogReadSnapshot, StreamReadSnapshot, TableMaintenanceService, UnsealedRowReader};
-use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_proto::{DiagnosticDisplayExt as _, ViewKind};
 use streamcast_query::{LogSnapshot, QueryError, RowPage, RowPageReader, StreamSnapshot, StreamSource, UnsealedRows};
 use streamcast_store::ObjectStoreClient;
 use streamcast_streams::StreamManager;
@@ -53,7 +53,7 @@ impl DataRootSource {
             let snapshot = upgrade(&lake)?.read_snapshot(&name, max_copy_bytes);
             snapshot.map_err(|error| QueryError::read(&name, error.coded()))?.ok_or(QueryError::UnknownTable(name))
         });
-        let StreamReadSnapshot { offsets, holes, finished_logs, live_log, unsealed, lease } = snapshot.await?;
+        let StreamReadSnapshot { offsets, holes, finished_logs, live_log, unsealed, view, lease } = snapshot.await?;
         self.copy_budget_bytes.update(Relaxed, Relaxed, |bytes| bytes.saturating_sub(unsealed.copied_bytes()));
         let unsealed = (!unsealed.offsets().is_empty()).then(|| UnsealedRows {
             offsets: unsealed.offsets(),
@@ -64,7 +64,16 @@ impl DataRootSource {
             |LogReadSnapshot { schema, field_ids, files }, unsealed| LogSnapshot { schema, field_ids, files, unsealed };
         let logs = finished_logs.into_iter().map(|log| convert(log, None)).chain([convert(live_log, unsealed)]);
         let (erased, store) = (holes.to_vec(), self.store.clone());
-        Ok(StreamSnapshot { schema, offsets, erased, logs: logs.collect(), store, guard: Some(Box::new(lease)) })
+        let latest_by = view.filter(|view| view.kind == ViewKind::Aggregates).map(|view| view.key);
+        Ok(StreamSnapshot {
+            schema,
+            offsets,
+            erased,
+            latest_by,
+            logs: logs.collect(),
+            store,
+            guard: Some(Box::new(lease)),
+        })
     }
 }
 

@@ -36,6 +36,7 @@ impl RunningBroker {
             process.panic_monitor.guard("a takeover thread")
         })?;
         self.replication.iter_mut().try_for_each(|node| node.attach(&self.streams))?;
+        self.views.iter_mut().for_each(|views| views.declare_in_background());
         tracing::info!(elapsed_ms = started.elapsed().as_millis(), "took over as the leader");
         Ok(())
     }

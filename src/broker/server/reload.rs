@@ -10,7 +10,7 @@ use streamcast_auth::Authenticator;
 use streamcast_config::{BrokerConfig, ConfigError};
 use streamcast_proto::{DiagnosticDisplayExt as _, TypeErasedDiagnostic};
 use streamcast_session::ReloadableTlsConfig;
-use streamcast_streams::StreamManager;
+use streamcast_streams::{StreamManager, StreamService};
 use streamcast_sys::{BackgroundNiceLevel, ProcessState, ThreadCpuAssignment};
 
 use super::{RunningBroker, enter_background};
@@ -55,6 +55,7 @@ pub(super) struct Reloader {
     authenticator: Authenticator,
     certificates: Option<ReloadableTlsConfig>,
     streams: Arc<StreamManager>,
+    service: Arc<StreamService>,
     process: Arc<ProcessState>,
     plan: ThreadCpuAssignment,
     /// The configuration at startup, without its streams.
@@ -68,6 +69,7 @@ impl Reloader {
             authenticator: broker.authenticator.clone(),
             certificates: broker.certificates.clone(),
             streams: Arc::clone(&broker.streams),
+            service: Arc::clone(&broker.services.streams),
             process: Arc::clone(&broker.process),
             plan: broker.plan.clone(),
             startup: BrokerConfig { streams: Vec::new(), ..startup.clone() },
@@ -110,6 +112,7 @@ impl Reloader {
         let mut changed = self.startup.keys_needing_restart(&config);
         changed.retain(|key| !KEYS_CHANGED_BY_UPGRADE.contains(key));
         changed.extend((config.streams != self.streams.config().streams).then_some("stream"));
+        changed.extend((config.views != self.streams.config().views).then_some("view"));
         if changed.is_empty() { Ok(()) } else { Err(format!("has changed: {}", changed.join(", "))) }
     }
 
@@ -137,6 +140,7 @@ impl Reloader {
             return Err(erase(&RootChanged));
         }
         self.streams.reload(&config).map_err(|error| erase(&error))?;
+        self.service.declare_configured_views().map_err(|error| erase(&error))?;
         let ignored = self.startup.keys_needing_restart(&config);
         if !ignored.is_empty() {
             tracing::warn!("these changed settings need a restart: {}", ignored.join(", "));

@@ -40,6 +40,7 @@ impl RunningBroker {
         self.retained_listeners = None;
         self.unix_socket = None;
         self.postgres = None;
+        self.views = None;
         let deadline = Instant::now() + self.stop_timeout;
         let panicked = self.process.panic_monitor.panicked_component();
         self.replication.iter().for_each(ReplicationNode::begin_shutdown);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 use streamcast_config::parse_duration_us;
 use streamcast_proto::{ColumnDataType, ColumnRolesUpdate, EventTimeColumn, Schema};
-use streamcast_streams::{AdminRequest, CreateStreamArgs, CreatedStream};
+use streamcast_streams::{AdminRequest, CreateStreamArgs, CreatedStream, ViewArgs};
 
 use crate::cli::admin::{AdminArgs, print_warnings, read_schema};
 use crate::cli::data_file::{DataFileArgs, open_data_file};
@@ -15,13 +15,13 @@ use crate::cli::print::print_stderr;
 use crate::logging::printable;
 use crate::shell::shell_word;
 
-/// Create a durable stream
+/// Create a durable stream or a view
 ///
 /// An existing stream is never changed. A running broker serves the stream at once.
 /// Without one, the data root is created if it is missing. To set limits or
 /// replay options, also name the stream in the configuration file; the schema need not be repeated.
 #[derive(Debug, clap::Args)]
-#[command(after_help = examples(&["create trades --schema trades.json --exactly-once", "create trades --from trades.parquet"]))]
+#[command(after_help = examples(&["create trades --schema trades.json --exactly-once", "create trades --from trades.parquet", "create large --as 'SELECT * FROM trades WHERE size > 1000'"]))]
 pub(crate) struct CreateStreamCommandArgs {
     /// Stream name, 1 to 128 bytes
     name: String,
@@ -31,6 +31,15 @@ pub(crate) struct CreateStreamCommandArgs {
     /// Infer the schema from a Parquet, Arrow, CSV or NDJSON file, without loading its rows [default: none]
     #[arg(long, value_name = "FILE", conflicts_with = "schema")]
     from: Option<PathBuf>,
+    /// Make the stream a view, whose rows are the result of this query [default: none]
+    #[arg(long = "as", value_name = "SQL", conflicts_with_all = ["schema", "from", "exactly_once", "unique", "validator"])]
+    sql: Option<String>,
+    /// Time for which a view's window stays open after its end [default: 1s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_us, requires = "sql")]
+    lateness: Option<i64>,
+    /// Time from which a view reads its source: RFC 3339, or a duration before now [default: the first row]
+    #[arg(long, value_name = "TIME", requires = "sql")]
+    since: Option<String>,
     #[command(flatten)]
     syntax: DataFileArgs,
     /// Accept publisher ids and sequence numbers, so that a resent row is stored once
@@ -67,6 +76,9 @@ pub(crate) fn run(args: CreateStreamCommandArgs) -> CliResult {
         name: stream,
         schema,
         from,
+        sql,
+        lateness,
+        since,
         syntax,
         exactly_once,
         sort_by,
@@ -85,8 +97,17 @@ pub(crate) fn run(args: CreateStreamCommandArgs) -> CliResult {
     };
     let proposed_time = if proposes_time { schema.as_ref().and_then(first_time_column) } else { None };
     let roles = ColumnRolesUpdate { key, time: time.map(Some), unique, unique_window_us: unique_window };
-    let request =
-        AdminRequest::Create(CreateStreamArgs { stream, schema, sort_by, roles, validator, exactly_once, published });
+    let view = sql.map(|sql| ViewArgs { sql, lateness_us: lateness, since });
+    let request = AdminRequest::Create(CreateStreamArgs {
+        stream,
+        schema,
+        sort_by,
+        roles,
+        validator,
+        exactly_once,
+        published,
+        view,
+    });
     let created: CreatedStream = admin.target_ignoring_default_config()?.call(request)?;
     print_warnings(&created.warnings);
     if let Some(column) = proposed_time.filter(|_| created.created) {

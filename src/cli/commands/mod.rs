@@ -29,3 +29,4 @@ pub(super) mod show;
 pub(super) mod streams;
 pub(super) mod subscribe;
 pub(super) mod upgrade;
+pub(crate) mod views;

@@ -1,7 +1,7 @@
 //! The `show` command: prints the storage details of one stream.
 
 use streamcast_proto::{ColumnRoles, RetentionPolicy};
-use streamcast_streams::{AdminRequest, StreamDetails};
+use streamcast_streams::{AdminRequest, StreamDetails, StreamState};
 
 use crate::cli::admin::AdminArgs;
 use crate::cli::exit::CliResult;
@@ -43,6 +43,7 @@ fn as_text(report: &StreamDetails) -> String {
     let state = match (&stream.error, stream.retired_us) {
         (Some(error), _) => return text + &format!("  {}: {}", stream.state, printable(error)),
         (None, Some(at_us)) => format!("retired at {}", format_timestamp(at_us)),
+        (None, None) if stream.view.is_some() && stream.state == StreamState::Active => "read-only".to_owned(),
         (None, None) => stream.state.to_string(),
     };
     let retention = RetentionPolicy {
@@ -51,6 +52,9 @@ fn as_text(report: &StreamDetails) -> String {
         age_by_event_time: report.age_by_event_time && report.roles.time.is_some(),
     };
     text += &format!("  {state}; next offset {end_offset}; rows are kept {}\n", format_retention(retention));
+    for line in stream.view.iter().flat_map(super::views::describe) {
+        text += &format!("  {line}\n");
+    }
     if !report.roles.key.is_empty() {
         text += &format!("  key {}\n", printable(&report.roles.key.join(", ")));
     }

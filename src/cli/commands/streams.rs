@@ -38,6 +38,7 @@ fn as_text(stream: &StreamSummary) -> String {
         _ if stream.state == StreamState::LiveOnly => Vec::new(),
         _ => vec!["no rows".to_owned()],
     };
+    facts.extend(stream.view.as_ref().map(|view| format!("view of {} ({})", view.sources.join(" and "), view.state)));
     facts.extend(stream.exactly_once.then(|| "exactly once".to_owned()));
     facts.extend((stream.state != StreamState::Active).then(|| stream.state.to_string()));
     facts.extend(stream.stream_id.as_ref().map(|id| format!("stream id {id}")));

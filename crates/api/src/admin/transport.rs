@@ -108,13 +108,22 @@ impl AdminEndpoint {
             let stream = request.stream().map(str::to_owned);
             let is_visible =
                 |name: &str| caller.as_ref().is_none_or(|it| it.allows(action, AuthResource::Stream(name)));
+            let may_read = |name: &str| {
+                caller.as_ref().is_none_or(|it| it.allows(AuthAction::DataRead, AuthResource::Stream(name)))
+            };
             let progress = |value| drop(progress.send_replace(value));
             let is_running = || service.as_ref().map_or(Ok(()), |it| it.check_running()).map_err(AdminError::from);
             let result = match (request, &service) {
                 (AdminRequest::Status {}, _) => is_running().map(|()| node.status()),
                 (AdminRequest::Handover { to }, _) => is_running().and_then(|()| node.hand_over(to)),
                 (request, Some(service)) => {
-                    service.execute(request, AdminCall { is_visible: &is_visible, progress: &progress })
+                    let call = AdminCall {
+                        is_visible: &is_visible,
+                        may_read: &may_read,
+                        view_planner: None,
+                        progress: &progress,
+                    };
+                    service.execute(request, call)
                 }
                 (_, None) => Err(AdminError::new(AdminErrorKind::Unavailable, &RejectedOperation::BrokerUnavailable)),
             };

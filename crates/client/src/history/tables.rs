@@ -98,6 +98,7 @@ impl PublishedTables {
     pub(crate) fn select(&self, offsets: &Range<u64>) -> StreamSnapshot {
         let all = &self.stream.snapshot;
         StreamSnapshot {
+            latest_by: None,
             schema: self.table_schema.clone(),
             offsets: signed(offsets.start.max(self.offsets.start).min(offsets.end))..signed(offsets.end),
             erased: all.erased.clone(),

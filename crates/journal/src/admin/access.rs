@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
 use streamcast_proto::{
-    DurableStreamSpec, EmptyOffsetRange, JournalStreamMetadata, RowErasureRecord, check_durable_name,
+    DurableStreamSpec, EmptyOffsetRange, JournalStreamMetadata, RowErasureRecord, ViewDefinition, check_durable_name,
 };
 
 use super::command::{Command, CommandOutcome};
@@ -18,7 +18,7 @@ use crate::error::JournalError;
 use crate::replication::apply::{self, AppliedChanges, LogRecord};
 use crate::replication::state::{self, PublishedEnd, ReplicationState};
 use crate::storage::publisher_state::PublisherMarkRecord;
-use crate::storage::{database, holes, publisher_owners, stream_records};
+use crate::storage::{database, holes, publisher_owners, stream_records, views};
 use crate::writer::job::WriterJob;
 use crate::writer::sender::JobSender;
 
@@ -118,6 +118,14 @@ pub trait JournalAccess: Send {
     /// Reads the current version of a stream's validator.
     fn validator(&self, stream: u32) -> Result<crate::StoredValidator, JournalError> {
         query(self, move |view| view.validator(stream))
+    }
+
+    /// Reads the name and the definition of each view that reads the stream with the UUID `stream_id`.
+    fn views_of(&self, stream_id: &str) -> Result<Vec<(String, ViewDefinition)>, JournalError> {
+        let id = stream_id.to_owned();
+        let views =
+            query(self, move |view| views::involving(view.connection, &id).map_err(view.sql_error("read views")))?;
+        Ok(views.into_iter().filter(|(_, _, view)| view.reads(stream_id)).map(|(_, name, view)| (name, view)).collect())
     }
 
     /// Reads the tombstones of all deleted streams that had this name.

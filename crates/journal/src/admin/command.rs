@@ -5,7 +5,7 @@ use std::path::Path;
 
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
-use streamcast_proto::{DurableStreamSpec, UniqueKey};
+use streamcast_proto::{DurableStreamSpec, UniqueKey, ViewDefinition};
 use streamcast_sys::now_us;
 
 use super::adopt::{DataLossRepairPlan, RestoredStreamDescriptor};
@@ -26,6 +26,7 @@ use crate::replication::state::{self, MetadataNotice, PublishedEnd};
 use crate::storage::eviction::{OFFLINE_STEP, ONLINE_STEP};
 use crate::storage::publisher_owners;
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceiptCounter};
+use crate::storage::views::ViewCommit;
 
 /// A change to the journal other than an append of rows.
 ///
@@ -45,6 +46,9 @@ pub enum Command {
         spec: DurableStreamSpec,
         /// Expression of the new stream's first validator.
         validator: Option<String>,
+        /// Set if the new stream is a view.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        view: Option<Box<ViewDefinition>>,
         /// UUID of the new stream.
         stream_id: String,
         /// Time of the creation.
@@ -88,6 +92,27 @@ pub enum Command {
         stream: u32,
         /// The new expression, or `None` to remove the validator.
         source: Option<String>,
+    },
+    /// Replaces the definition of a view, to pause, resume or rebuild it.
+    SetView {
+        /// The view to change.
+        stream: u32,
+        /// The new definition.
+        view: Box<ViewDefinition>,
+    },
+    /// Like [`Command::Erase`], for a view, whose progress changes in the same transaction.
+    #[serde(skip)]
+    ReviseView {
+        /// The view whose rows are erased.
+        stream: u32,
+        /// Offsets of the rows, ascending.
+        offsets: Vec<i64>,
+        /// Time of the erasure.
+        now_us: i64,
+        /// Rows to append in the same transaction.
+        replacements: Option<Box<ReplacementRows>>,
+        /// The view's new progress.
+        commit: ViewCommit,
     },
     /// Starts a new log at the stream's end offset. All rows of the previous log must have been evicted. Idempotent.
     /// Refused while the stream is served.
@@ -272,13 +297,16 @@ impl Command {
             | Self::ResetWal
             | Self::PurgeDeleted { .. }
             | Self::ApplyLog(_) => CommandReplication::Local,
-            Self::Erase { .. } | Self::CommitLoad(_) | Self::RecordPublished(_) => CommandReplication::Effects,
+            Self::Erase { .. } | Self::ReviseView { .. } | Self::CommitLoad(_) | Self::RecordPublished(_) => {
+                CommandReplication::Effects
+            }
             Self::CreateStream { .. }
             | Self::ReserveStream { .. }
             | Self::UndoCreate { .. }
             | Self::SetExactlyOnce { .. }
             | Self::SetUniqueKey { .. }
             | Self::SetValidator { .. }
+            | Self::SetView { .. }
             | Self::BeginLog { .. }
             | Self::Adopt { .. }
             | Self::AdvanceEnd { .. }
@@ -308,6 +336,8 @@ impl Command {
             | Self::SetExactlyOnce { stream, .. }
             | Self::SetUniqueKey { stream, .. }
             | Self::SetValidator { stream, .. }
+            | Self::SetView { stream, .. }
+            | Self::ReviseView { stream, .. }
             | Self::BeginLog { stream, .. }
             | Self::AdvanceEnd { stream, .. }
             | Self::RepairLoss { stream, .. }
@@ -321,8 +351,18 @@ impl Command {
     /// Builds a [`Command::CreateStream`] with a random UUID and the current time.
     #[must_use]
     pub fn create_stream(spec: &DurableStreamSpec, validator: Option<String>) -> Self {
+        Self::create_stream_or_view(spec, validator, None)
+    }
+
+    /// Like [`Self::create_stream`]. The stream is a view if `view` is given.
+    #[must_use]
+    pub fn create_stream_or_view(
+        spec: &DurableStreamSpec,
+        validator: Option<String>,
+        view: Option<Box<ViewDefinition>>,
+    ) -> Self {
         let stream_id = uuid::Uuid::new_v4().hyphenated().to_string();
-        Self::CreateStream { spec: spec.clone(), validator, stream_id, created_us: now_us() }
+        Self::CreateStream { spec: spec.clone(), validator, view, stream_id, created_us: now_us() }
     }
 
     /// Builds a [`Command::Adopt`] with the current time.
@@ -396,8 +436,8 @@ impl CommandContext<'_> {
             self.path.parent().into_iter().for_each(streamcast_sys::release_disk_reserve);
         }
         match command {
-            Command::CreateStream { spec, validator, stream_id, created_us } => {
-                self.create_stream(&spec, validator.as_deref(), &stream_id, created_us).map(done)
+            Command::CreateStream { spec, validator, view, stream_id, created_us } => {
+                self.create_stream(&spec, validator.as_deref(), view.as_deref(), &stream_id, created_us).map(done)
             }
             Command::ReserveStream { name, owner, max_streams, is_only_request } => {
                 self.reserve_stream((&name, &owner), max_streams, is_only_request)
@@ -425,8 +465,12 @@ impl CommandContext<'_> {
                 })
                 .map(done),
             Command::Erase { stream, offsets, idempotency_key, now_us, replacements } => self
-                .erase(stream, &offsets, idempotency_key.as_ref(), now_us, replacements)
+                .erase(stream, &offsets, idempotency_key.as_ref(), now_us, replacements, None)
                 .map(CommandOutcome::Erasure),
+            Command::SetView { stream, view } => self.set_view(stream, &view).map(done),
+            Command::ReviseView { stream, offsets, now_us, replacements, commit } => {
+                self.erase(stream, &offsets, None, now_us, replacements, Some(&commit)).map(CommandOutcome::Erasure)
+            }
             Command::CommitLoad(commit) => self.commit_load(*commit),
             Command::PurgeErased { stream, cursor } => {
                 Ok(then(self.purge_step(stream, cursor)?.map(|cursor| Command::PurgeErased { stream, cursor })))

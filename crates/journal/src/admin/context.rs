@@ -149,6 +149,13 @@ impl WriterAdminHandle<'_> {
         Some(state.end.durable())
     }
 
+    /// Gives the further rows of all `streams` later timestamps than any of them has now, and returns their end offsets.
+    /// Returns `None` if one is not attached.
+    pub fn align_timestamps(&mut self, streams: &[u32]) -> Option<Vec<i64>> {
+        let latest_us = streams.iter().filter_map(|stream| Some(self.writer.stream(*stream)?.last_ts_us)).max()?;
+        streams.iter().map(|stream| self.raise_timestamp_floor(*stream, latest_us.saturating_add(1))).collect()
+    }
+
     /// Makes this node the leader of its replication group, or with `None` a follower. See
     /// [`Journal::set_commit_log`](crate::Journal::set_commit_log).
     pub fn set_commit_log(&mut self, log: Option<Box<dyn CommitLog>>) {

@@ -1,11 +1,11 @@
 //! Commands that create a stream, undo its creation, or change its settings.
 
 use rusqlite::{Connection, params};
-use streamcast_proto::{DurableStreamSpec, UniqueKey, check_durable_name};
+use streamcast_proto::{DurableStreamSpec, UniqueKey, ViewDefinition, check_durable_name};
 
 use super::command::CommandContext;
 use crate::error::JournalError;
-use crate::storage::stream_records;
+use crate::storage::{stream_records, views};
 use crate::writer::validation::StoredValidator;
 
 /// Stores or clears a stream's validator and returns the new validator version, starting at 1.
@@ -24,6 +24,7 @@ impl CommandContext<'_> {
         &mut self,
         spec: &DurableStreamSpec,
         validator: Option<&str>,
+        view: Option<&ViewDefinition>,
         stream_id: &str,
         created_us: i64,
     ) -> Result<(), JournalError> {
@@ -36,8 +37,18 @@ impl CommandContext<'_> {
             if validator.is_some() {
                 record_validator(transaction, stream, validator)?;
             }
-            Ok(())
+            view.map_or(Ok(()), |view| views::write_definition(transaction, stream, view).map(drop))
         })
+    }
+
+    pub(super) fn set_view(&mut self, stream: u32, view: &ViewDefinition) -> Result<(), JournalError> {
+        if self.transact("change a view", |connection| views::write_definition(connection, stream, view))? == 0 {
+            return Err(JournalError::UnknownStream { stream });
+        }
+        if let Some(state) = self.writer.as_mut().and_then(|writer| writer.stream(stream)) {
+            state.is_paused_view = view.is_paused;
+        }
+        Ok(())
     }
 
     pub(super) fn undo_create(&mut self, stream: u32) -> Result<(), JournalError> {

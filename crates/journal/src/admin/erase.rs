@@ -15,8 +15,10 @@ use super::command::CommandContext;
 use super::view::JournalView;
 use crate::error::JournalError;
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt};
+use crate::storage::views::{self, ViewCommit};
 use crate::storage::{holes, receipts};
 use crate::unique::{self, KeyHash};
+use crate::writer::plan::WriterStreamState;
 use crate::writer::store::{insert_batch, insert_batch_sql};
 
 pub(crate) const TABLES: &str = "
@@ -155,8 +157,12 @@ impl CommandContext<'_> {
         idempotency_key: Option<&IdempotencyKey>,
         now_us: i64,
         replacements: Option<Box<ReplacementRows>>,
+        view: Option<&ViewCommit>,
     ) -> Result<RowErasureOutcome, JournalError> {
-        let attached = self.writer.as_mut().map(|writer| writer.stream(stream).map(|state| state.is_stopping()));
+        let refuses = |state: &mut WriterStreamState| {
+            state.is_stopping() || state.view_refusal(view, state.end.durable()).is_some()
+        };
+        let attached = self.writer.as_mut().map(|writer| writer.stream(stream).map(refuses));
         let Some(is_stopping) = attached.unwrap_or(Some(false)) else { return Ok(RowErasureOutcome::NotServed) };
         if let Some(idempotency_key) = idempotency_key
             && let Some(erased) = self.view().find_earlier_erasure(stream, idempotency_key, now_us)?
@@ -202,6 +208,10 @@ impl CommandContext<'_> {
                 insert_batch(connection, &insert_batch_sql(stream), batch, max_batch_bytes)?;
                 batch.keys.write(connection, stream)?;
                 body.iter_mut().for_each(|body| body.rows(stream, batch));
+            }
+            for change in view.iter().flat_map(|view| &view.changes) {
+                views::write_change(connection, stream, change)?;
+                body.iter_mut().for_each(|body| body.view_progress(stream, change));
             }
             if let Some(IdempotencyKey { operation, key, body_hash }) = idempotency_key {
                 let (id, count) = ((stream, *operation, key.as_str()), erasure.records);

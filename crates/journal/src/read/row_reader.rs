@@ -216,7 +216,7 @@ impl JournalRowReader {
         UniqueKeyFilter::read(&self.connection, &self.path, record, record.end_offset, max_keys)
     }
 
-    pub(super) fn sql_error(&self, source: rusqlite::Error) -> JournalError {
+    pub(crate) fn sql_error(&self, source: rusqlite::Error) -> JournalError {
         JournalError::sql("read rows", &self.path, source)
     }
 }

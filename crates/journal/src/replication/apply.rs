@@ -18,7 +18,7 @@ use crate::admin::transaction::TransactionRole;
 use crate::error::JournalError;
 use crate::storage::publisher_owners;
 use crate::storage::receipts::{self, IdempotencyReceiptCounter};
-use crate::storage::{database, publisher_state};
+use crate::storage::{database, publisher_state, views};
 use crate::writer::plan::UncommittedRowBatch;
 use crate::writer::store::{insert_batch, insert_batch_sql};
 
@@ -310,6 +310,7 @@ fn write(
             }
             BodyEntry::Load { stream, load } => write_load(connection, *stream, load)?,
             BodyEntry::Keys { stream, run } => run.write(connection, *stream)?,
+            BodyEntry::ViewProgress { stream, change } => views::write_change(connection, *stream, change)?,
             BodyEntry::Erased(erasure) => drop(erasure.write(connection)?),
             BodyEntry::Published(end) => state::write_published(connection, end)?,
             BodyEntry::Command(_) => debug_assert!(false, "a command is a step of its own"),

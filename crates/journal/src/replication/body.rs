@@ -16,6 +16,7 @@ use crate::storage::loads::LoadRecord;
 use crate::storage::mark_history::MarkHistoryEntry;
 use crate::storage::receipts::{IdempotencyReceipt, IdempotentRequestKind};
 use crate::storage::timestamps::TimestampRun;
+use crate::storage::views::ViewProgressChange;
 use crate::unique::table::KeyRun;
 use crate::writer::plan::UncommittedRowBatch;
 
@@ -35,6 +36,7 @@ mod tag {
     pub(super) const PUBLISHER_OWNER: u8 = 8;
     pub(super) const LOAD: u8 = 9;
     pub(super) const KEYS: u8 = 10;
+    pub(super) const VIEW_PROGRESS: u8 = 11;
 }
 
 /// One effect of a transaction.
@@ -71,6 +73,10 @@ pub(crate) enum BodyEntry {
     Keys {
         stream: u32,
         run: KeyRun,
+    },
+    ViewProgress {
+        stream: u32,
+        change: ViewProgressChange,
     },
     Erased(ErasureEffect),
     Published(PublishedEnd),
@@ -125,6 +131,11 @@ impl BodyEncoder {
         if !run.keys.is_empty() {
             self.entry(tag::KEYS, [stream.into(), run.first_offset, run.ts_us, run.floor], &[run.keys.as_flattened()]);
         }
+    }
+
+    pub(crate) fn view_progress(&mut self, stream: u32, (key, value): &ViewProgressChange) {
+        let numbers = [stream.into(), value.is_some().into(), key.len() as i64];
+        self.entry(tag::VIEW_PROGRESS, numbers, &[key.as_bytes(), value.as_deref().unwrap_or_default()]);
     }
 
     pub(crate) fn mark(&mut self, stream: u32, publisher: &str, mark: PublisherSequenceMark) {
@@ -202,6 +213,7 @@ impl TransactionBody {
                 tag::RECEIPT => FieldReader::receipt,
                 tag::LOAD => FieldReader::load,
                 tag::KEYS => FieldReader::keys,
+                tag::VIEW_PROGRESS => FieldReader::view_progress,
                 tag::ERASED => FieldReader::erased,
                 tag::PUBLISHED => FieldReader::published,
                 tag::COMMAND => FieldReader::command,
@@ -282,6 +294,12 @@ impl FieldReader<'_> {
         let (keys, []) = self.0.as_chunks() else { return None };
         first_offset.checked_add(keys.len() as i64)?;
         Some(BodyEntry::Keys { stream, run: KeyRun { first_offset, ts_us, floor, keys: keys.to_vec() } })
+    }
+
+    fn view_progress(mut self) -> Option<BodyEntry> {
+        let (stream, has_value, key_bytes) = (self.number()?, self.number::<u8>()? != 0, self.number()?);
+        let (key, value) = self.0.split_at_checked(key_bytes)?;
+        Some(BodyEntry::ViewProgress { stream, change: (Self(key).text()?, has_value.then(|| value.to_vec())) })
     }
 
     fn mark(mut self) -> Option<BodyEntry> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
-use super::{checksum, publisher_owners, publisher_state, receipts};
+use super::{checksum, publisher_owners, publisher_state, receipts, views};
 use crate::admin::{deletion, erase, registry};
 use crate::error::JournalError;
 use crate::read::erasures;
@@ -28,7 +28,7 @@ const APPLICATION_ID: i32 = 0x7363_756a;
 
 /// Schema migrations. Format `n` is the result of applying the first `n` to an empty database. Those after format 12 may
 /// only add tables and columns, so that a [failed upgrade](super::rollback) can undo them.
-const MIGRATIONS: [&str; 13] = [
+const MIGRATIONS: [&str; 14] = [
     "
     CREATE TABLE streams (
         id INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -94,6 +94,7 @@ const MIGRATIONS: [&str; 13] = [
         PRIMARY KEY (stream, first_offset)
     ) STRICT, WITHOUT ROWID;
 ",
+    views::TABLES,
 ];
 
 /// Oldest format whose stream records can be read and validated without migrating first.

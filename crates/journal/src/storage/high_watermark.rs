@@ -222,6 +222,7 @@ mod tests {
             sort_by: Vec::new(),
             exactly_once: false,
             unique: None,
+            view: None,
             first_offset: 1,
             floor: None,
             end_offset: 5,

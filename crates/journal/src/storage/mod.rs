@@ -15,3 +15,4 @@ pub(crate) mod rollback;
 pub(crate) mod root_lock;
 pub(crate) mod stream_records;
 pub(crate) mod timestamps;
+pub(crate) mod views;

@@ -9,6 +9,7 @@ use streamcast_proto::PublisherSequenceMark;
 
 use super::loads::{self, LoadRecord};
 use super::receipts::IdempotentRequestKind;
+use super::views::{self, ExportedView};
 
 pub(crate) const TABLES: &str = "
     CREATE TABLE IF NOT EXISTS mark_history (
@@ -32,6 +33,9 @@ pub struct PublisherState {
     /// Bulk loads in offset order, without their files.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub loads: Vec<LoadRecord>,
+    /// The definition and the progress of a view, which is its own only publisher.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub view: Option<ExportedView>,
 }
 
 impl PublisherState {
@@ -189,5 +193,6 @@ pub(crate) fn write(connection: &Connection, stream: u32, state: &PublisherState
         let operation = if *is_erasure { IdempotentRequestKind::Erase } else { IdempotentRequestKind::Insert };
         insert.execute(params![stream, operation as u8, key, body_hash, first_offset, count, ts_us, kept_until_us])?;
     }
+    state.view.iter().try_for_each(|view| views::import(connection, stream, view))?;
     state.loads.iter().try_for_each(|load| loads::write(connection, stream, load))
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use rusqlite::{Connection, OptionalExtension as _, Row, Transaction, params};
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use streamcast_proto::{DurableStreamSpec, FIRST_OFFSET, JournalStreamMetadata, json};
 
@@ -15,15 +16,25 @@ pub(crate) type StreamRecordWithLastTimestamp = (JournalStreamMetadata, Option<i
 const COLUMNS: &str = "id, name, stream_id, schema, sort_by, exactly_once, first_offset, floor, end_offset,
                        created_us, log, last_ts_us";
 
-/// Returns the expression for a record's unique key. Records are read before the journal is migrated to have that column.
-fn unique_key_column(connection: &Connection) -> rusqlite::Result<&'static str> {
-    Ok(if connection.column_exists(None, "streams", "unique_key")? { "unique_key" } else { "NULL" })
+/// Returns the expressions for a record's unique key and view. Records are read before the journal is migrated to have
+/// those columns.
+fn later_columns(connection: &Connection) -> rusqlite::Result<String> {
+    let column =
+        |name| connection.column_exists(None, "streams", name).map(|exists| if exists { name } else { "NULL" });
+    Ok(format!("{}, {}", column("unique_key")?, column("view")?))
+}
+
+/// Reads a column of JSON text that may be null.
+fn json_column<T: DeserializeOwned>(row: &Row<'_>, index: usize) -> rusqlite::Result<Option<T>> {
+    let value = row.get_ref(index)?.as_str_or_null()?.map(json::deserialize).transpose();
+    value
+        .map_err(|error| rusqlite::Error::FromSqlConversionFailure(index, rusqlite::types::Type::Text, Box::new(error)))
 }
 
 /// Reads all streams in id order, validating each stream's end offset and marks.
 pub(crate) fn all(connection: &Connection, path: &Path) -> Result<Vec<StreamRecordWithLastTimestamp>, JournalError> {
     let fail = |source| JournalError::sql("read the streams", path, source);
-    let sql = format!("SELECT {COLUMNS}, {} FROM streams ORDER BY id", unique_key_column(connection).map_err(fail)?);
+    let sql = format!("SELECT {COLUMNS}, {} FROM streams ORDER BY id", later_columns(connection).map_err(fail)?);
     let mut statement = connection.prepare(&sql).map_err(fail)?;
     let rows = statement.query_map([], |row| Ok((read_record(row)?, row.get::<_, Option<i64>>(11)?))).map_err(fail)?;
     let streams: Vec<StreamRecordWithLastTimestamp> =
@@ -39,8 +50,7 @@ pub(crate) fn find(
     name: &str,
 ) -> Result<Option<StreamRecordWithLastTimestamp>, JournalError> {
     let fail = |source| JournalError::sql("read a stream", path, source);
-    let sql =
-        format!("SELECT {COLUMNS}, {} FROM streams WHERE name = ?1", unique_key_column(connection).map_err(fail)?);
+    let sql = format!("SELECT {COLUMNS}, {} FROM streams WHERE name = ?1", later_columns(connection).map_err(fail)?);
     let found = connection
         .query_row(&sql, [name], |row| Ok((read_record(row)?, row.get::<_, Option<i64>>(11)?)))
         .optional()
@@ -175,12 +185,6 @@ fn read_last_batch(connection: &Connection, stream: u32) -> rusqlite::Result<Opt
 }
 
 fn read_record(row: &Row<'_>) -> rusqlite::Result<JournalStreamMetadata> {
-    let sort_by: String = row.get(4)?;
-    let sort_by = json::deserialize(&sort_by)
-        .map_err(|error| rusqlite::Error::FromSqlConversionFailure(4, rusqlite::types::Type::Text, Box::new(error)))?;
-    let unique = row.get_ref(12)?.as_str_or_null()?.map(json::deserialize).transpose();
-    let unique = unique
-        .map_err(|error| rusqlite::Error::FromSqlConversionFailure(12, rusqlite::types::Type::Text, Box::new(error)))?;
     let name: String = row.get(1)?;
     Ok(JournalStreamMetadata {
         id: row.get(0)?,
@@ -188,9 +192,10 @@ fn read_record(row: &Row<'_>) -> rusqlite::Result<JournalStreamMetadata> {
         name,
         stream_id: row.get(2)?,
         schema_canonical: row.get(3)?,
-        sort_by,
+        sort_by: json_column(row, 4)?.unwrap_or_default(),
         exactly_once: row.get(5)?,
-        unique,
+        unique: json_column(row, 12)?,
+        view: json_column(row, 13)?,
         first_offset: row.get(6)?,
         floor: row.get(7)?,
         end_offset: row.get(8)?,

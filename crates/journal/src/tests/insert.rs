@@ -36,7 +36,7 @@ fn request(
         rows: rows(&vec!["{}"; count]),
         frames: Default::default(),
         ts_us: 0,
-        insert: Some(Box::new(HttpInsertPreconditions { idempotency_key, validator_version })),
+        insert: Some(Box::new(HttpInsertPreconditions { idempotency_key, validator_version, view: None })),
     }
 }
 

@@ -26,6 +26,7 @@ use crate::storage::holes::TrailingOffsetHoleCache;
 use crate::storage::mark_history::UncommittedMarkHistory;
 use crate::storage::receipts::PendingIdempotencyReceipts;
 use crate::storage::timestamps::{TimestampRun, push_run};
+use crate::storage::views::{ViewCommit, ViewProgressChange};
 use crate::unique::UniqueKeyFilter;
 use crate::unique::table::KeyRun;
 
@@ -76,6 +77,8 @@ pub(crate) struct WriterStreamState {
     pub unique: Option<Box<UniqueKeyFilter>>,
     /// Whether the warning about keys that expire early was already logged.
     pub warned_overflow: bool,
+    pub is_view: bool,
+    pub is_paused_view: bool,
 }
 
 impl WriterStreamState {
@@ -109,6 +112,8 @@ impl WriterStreamState {
             unread_keys: record.unique.is_some().then(|| Box::new(record.clone())),
             unique: None,
             warned_overflow: false,
+            is_view: record.view.is_some(),
+            is_paused_view: record.view.as_ref().is_some_and(|view| view.is_paused),
         }
     }
 
@@ -158,6 +163,15 @@ impl WriterStreamState {
                 .for_each(|it| _ = it.metrics.dropped_rows_total.fetch_add(dropped.len() as u64, Relaxed));
         }
         (run, dropped)
+    }
+
+    /// Checks that only a view changes its own rows, and only while it runs. `end` is the stream's end offset.
+    pub(crate) fn view_refusal(&self, commit: Option<&ViewCommit>, end: i64) -> Option<&'static str> {
+        match commit {
+            None => self.is_view.then_some("the stream is a view"),
+            Some(_) if !self.is_view || self.is_paused_view => Some("the stream is not a running view"),
+            Some(commit) => (commit.expected_end != end).then_some("the view has other rows than it expected"),
+        }
     }
 
     pub(crate) fn is_refused_for_space(&self) -> bool {
@@ -343,6 +357,8 @@ pub(crate) struct TransactionPlan {
     pending_outcomes: Vec<(u64, u32, PendingAppendOutcome)>,
     /// Receipts to write in this transaction.
     pub receipts: PendingIdempotencyReceipts,
+    /// Changes of the progress of views, each with the view's journal id.
+    pub view_changes: Vec<(u32, ViewProgressChange)>,
     /// Maps an index in the writer's list of streams to that stream's position in `batches`.
     batch_by_stream: HashMap<usize, usize>,
     /// The exactly-once appends of this transaction, by index into the writer's list of streams.
@@ -357,7 +373,12 @@ pub(crate) struct TransactionPlan {
 impl TransactionPlan {
     /// Whether the transaction would write nothing.
     pub(crate) fn is_empty(&self) -> bool {
-        self.batches.is_empty() && self.streams_with_marks.is_empty() && self.receipts.is_empty()
+        self.batches.is_empty() && self.has_only_rows()
+    }
+
+    /// Whether the transaction would write nothing but batches.
+    pub(crate) fn has_only_rows(&self) -> bool {
+        self.streams_with_marks.is_empty() && self.receipts.is_empty() && self.view_changes.is_empty()
     }
 
     /// Whether any append awaits an outcome.
@@ -444,6 +465,9 @@ impl TransactionPlan {
         run: u64,
         load: impl FnOnce(&str) -> Result<PublisherSequenceMark, E>,
     ) -> PendingAppendOutcome {
+        if let Some(refusal) = state.view_refusal(None, 0) {
+            return PendingAppendOutcome::Failed(refusal.to_owned());
+        }
         let (rows, mut frames) = (append.rows.ends.len() as u32, append.frames);
         if state.validator.source.is_none() {
             frames.refusals.clear();

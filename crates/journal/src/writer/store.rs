@@ -24,7 +24,7 @@ use crate::replication::commit_log::{AppendedBody, ReplicationLink};
 use crate::settings::JournalSettings;
 use crate::storage::publisher_owners;
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotencyReceiptCounter};
-use crate::storage::{checksum, database, publisher_state, receipts, timestamps};
+use crate::storage::{checksum, database, publisher_state, receipts, timestamps, views};
 use crate::wal::checkpointer;
 use crate::wal::file::keep_wal_on_close;
 
@@ -235,8 +235,7 @@ impl JournalWriteConnection {
     fn single_statement_batch<'a>(&self, plan: &'a TransactionPlan) -> Option<&'a UncommittedRowBatch> {
         let [batch] = plan.batches.as_slice() else { return None };
         let whole = batch.rows.body.len() <= self.settings.max_batch_bytes && batch.keys.keys.is_empty();
-        (whole && plan.streams_with_marks().is_empty() && plan.receipts.is_empty() && !self.link.is_active())
-            .then_some(batch)
+        (whole && plan.has_only_rows() && !self.link.is_active()).then_some(batch)
     }
 
     /// Runs `operation` on the writer's connection between two transactions. If it reports a failed commit that may
@@ -300,6 +299,10 @@ impl JournalWriteConnection {
                     body.iter_mut().for_each(|body| body.publisher_owner(state.id, publisher, owner));
                 }
             }
+        }
+        for (stream, change) in &plan.view_changes {
+            views::write_change(&self.connection, *stream, change)?;
+            body.iter_mut().for_each(|body| body.view_progress(*stream, change));
         }
         if !plan.receipts.is_empty() {
             for ((stream, operation, key), pending) in &plan.receipts {

@@ -293,7 +293,7 @@ impl Node {
     pub(crate) fn keyed(&mut self, stream: u32, key_number: u8) -> WriterJob {
         let validator_version = self.on_writer(move |writer| writer.validator(stream)).unwrap().version;
         let idempotency_key = Some(key(IdempotentRequestKind::Insert, key_number));
-        let insert = Some(Box::new(HttpInsertPreconditions { idempotency_key, validator_version }));
+        let insert = Some(Box::new(HttpInsertPreconditions { idempotency_key, validator_version, view: None }));
         WriterJob::Append(AppendRequest { insert, ..self.request(stream, 2) })
     }
 

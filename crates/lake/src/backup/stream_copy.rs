@@ -291,6 +291,7 @@ impl<'a> StreamCopy<'a> {
                 marks,
                 receipts: Vec::new(),
                 loads: self.reader.exported_loads(record.id)?,
+                view: self.reader.exported_view(record.id, true)?,
             },
             files: Vec::new(),
         };

@@ -21,7 +21,9 @@ use super::context::DataRootStorageHandles;
 use super::delete::belongs_to_successor_stream;
 use super::error::LifecycleError;
 use super::finish_log::{manifest_rows, manifest_update, mark_table_retired, partly_expired_log, set_count};
-use super::retention_floor::{AgeCutoff, first_offset_newer_than, live_log_floor, size_floor};
+use super::retention_floor::{
+    AgeCutoff, first_offset_newer_than, floor_permitted_by_views, live_log_floor, size_floor,
+};
 use super::timestamp::format_iso8601;
 use crate::metadata::{
     MetadataCopyWriteOrder, MetadataStore, MetadataVersion, StatisticsManifestUpdate, file_uri_to_path, is_inside,
@@ -241,19 +243,17 @@ async fn advance_floor(
     let mut metadata = before.clone();
     let cutoff = AgeCutoff::of(before, now_us);
     let by_size = size_floor(storage, before).await?;
-    let mut floor = None;
-    let mut dropped = Vec::new();
-    while floor.is_none() && !metadata.sealed_logs.is_empty() {
-        let oldest = &metadata.sealed_logs[0];
+    let (mut floor, mut expired_logs) = (None, 0);
+    for oldest in &before.sealed_logs {
         floor = match cutoff {
             _ if by_size.is_some_and(|floor| floor >= oldest.end_offset) => None,
             Some(cutoff) => first_retained_offset(storage, oldest, cutoff).await?,
             None => Some(oldest.start_offset),
         };
-        if floor.is_none() {
-            let log = metadata.sealed_logs.remove(0);
-            dropped.push(ExpiredLogAwaitingDeletion { name: log.name, published: log.published });
+        if floor.is_some() {
+            break;
         }
+        expired_logs += 1;
     }
     let floor = match (floor, cutoff) {
         (Some(floor), _) => floor,
@@ -263,6 +263,14 @@ async fn advance_floor(
     // The erasures of a retired stream take offsets beyond the end of its last log.
     let retired_end = before.retirement.as_ref().map_or(i64::MAX, |retirement| retirement.end_offset);
     let floor = floor.max(by_size.unwrap_or(floor)).min(retired_end);
+    let wanted = floor;
+    let floor = floor_permitted_by_views(storage, &before.stream, wanted, before.first_offset()).await?;
+    if floor < wanted {
+        expired_logs = expired_logs.min(before.sealed_logs.partition_point(|log| log.end_offset <= floor));
+    }
+    let expired = metadata.sealed_logs.drain(..expired_logs);
+    let dropped: Vec<_> =
+        expired.map(|log| ExpiredLogAwaitingDeletion { name: log.name, published: log.published }).collect();
     let mut rows = manifest_rows(metadata_store, current).await?;
     rows.retain(|row| !dropped.iter().any(|log| log.name == row.log));
     let start =

@@ -1,6 +1,7 @@
 //! Finds the retention floor: the first offset that the age limit or the size limit keeps.
 
 use streamcast_columnar::TableLayout;
+use streamcast_journal::{JOURNAL_FILE, JournalRowReader};
 use streamcast_store::ObjectStoreClient;
 use streamcast_table::{
     DataFile, FinishedLogMetadata, IcebergTable, LiveLogMetadata, StreamMetadata, first_offset_after,
@@ -11,6 +12,7 @@ use super::context::DataRootStorageHandles;
 use super::error::LifecycleError;
 use super::file_reader::read_data_file;
 use super::finish_log::layout;
+use crate::maintenance::context::run_blocking;
 
 /// The time up to which rows have exceeded the age limit.
 #[derive(Debug, Clone, Copy)]
@@ -114,4 +116,19 @@ pub(crate) async fn size_floor(
         }
     }
     Ok(None)
+}
+
+/// Lowers the floor `wanted` until the stream's views keep the rows that they need. `current` is its present floor.
+pub(crate) async fn floor_permitted_by_views(
+    storage: DataRootStorageHandles<'_>,
+    stream: &str,
+    wanted: i64,
+    current: i64,
+) -> Result<i64, LifecycleError> {
+    if wanted <= current {
+        return Ok(wanted);
+    }
+    let (journal, stream) = (storage.root.join(JOURNAL_FILE), stream.to_owned());
+    let read = move || Ok(JournalRowReader::open(&journal)?.floor_permitted_by_views(&stream, wanted)?);
+    Ok(run_blocking(read).await?)
 }

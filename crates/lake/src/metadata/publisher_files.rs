@@ -245,6 +245,7 @@ mod tests {
         let state = PublisherState {
             validator: None,
             loads: Vec::new(),
+            view: None,
             marks: [9, 11, 12, 19, 21, 26].map(mark).to_vec(),
             receipts: receipts.map(receipt).to_vec(),
         };

@@ -7,7 +7,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use streamcast_proto::{JournalStreamMetadata, Schema};
+use streamcast_journal::{JournalError, JournalRowReader};
+use streamcast_proto::{JournalStreamMetadata, Schema, ViewDefinition};
 use streamcast_store::local_uri;
 use streamcast_table::{
     DataFile, FinishedLogMetadata, IcebergTable, LiveLogMetadata, StreamMetadata, first_missing_offsets,
@@ -37,6 +38,8 @@ pub struct StreamReadSnapshot {
     pub live_log: LogReadSnapshot,
     /// The live log's rows after its last file.
     pub unsealed: UnsealedRowReader,
+    /// Set if the stream is a view.
+    pub view: Option<Box<ViewDefinition>>,
     /// Keeps the files readable.
     pub lease: Arc<ReadLease>,
 }
@@ -58,7 +61,18 @@ impl TableMaintenanceService {
     /// # Errors
     /// Fails if the journal cannot be read.
     pub fn stream_names(&self) -> Result<Vec<String>, MaintenanceError> {
-        self.context().read_journal(|reader| Ok(reader.stream_names()?))
+        self.read_journal(JournalRowReader::stream_names)
+    }
+
+    /// Runs `read` with a pooled connection to the journal. Blocks.
+    ///
+    /// # Errors
+    /// Fails if the journal cannot be read.
+    pub fn read_journal<T>(
+        &self,
+        read: impl FnOnce(&JournalRowReader) -> Result<T, JournalError>,
+    ) -> Result<T, MaintenanceError> {
+        self.context().read_journal(|reader| Ok(read(reader)?))
     }
 
     /// Returns a snapshot with every row of `stream` that was committed before the call, or `None` if there is no such
@@ -148,7 +162,15 @@ impl TableMaintenanceService {
             log.files.retain(|file| file.end > floor);
         }
         let (offsets, lease) = (floor..unsealed.offsets().end, Arc::clone(lease));
-        Ok(Some(StreamReadSnapshot { offsets, holes, finished_logs, live_log, unsealed, lease }))
+        Ok(Some(StreamReadSnapshot {
+            offsets,
+            holes,
+            finished_logs,
+            live_log,
+            view: unsealed.record.view.clone(),
+            unsealed,
+            lease,
+        }))
     }
 
     fn view_of(&self, metadata: &StreamMetadata, log: &str) -> Option<Arc<LogFileListView>> {

@@ -27,7 +27,7 @@ pub struct UnsealedRowReader {
     context: Arc<SharedMaintenanceResources>,
     /// Runtime that performs object store reads.
     runtime: Handle,
-    record: JournalStreamMetadata,
+    pub(super) record: JournalStreamMetadata,
     log: LiveLogMetadata,
     offsets: Range<i64>,
     pub(super) holes: Arc<[Range<i64>]>,

@@ -10,3 +10,4 @@ pub(crate) mod replay;
 pub(crate) mod retention;
 pub(crate) mod roles;
 pub(crate) mod time_bound;
+pub(crate) mod view;

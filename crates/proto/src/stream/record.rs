@@ -1,6 +1,7 @@
 //! The declared configuration and the journal record of a durable stream.
 
 use super::roles::UniqueKey;
+use super::view::ViewDefinition;
 
 /// Declared configuration of a durable stream.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -37,6 +38,8 @@ pub struct JournalStreamMetadata {
     pub exactly_once: bool,
     /// The columns by which the writer drops duplicates. This is a copy of the setting in the stream metadata.
     pub unique: Option<UniqueKey>,
+    /// Set if the stream is a view.
+    pub view: Option<Box<ViewDefinition>>,
     /// Offset of the stream's first row, whether or not that row has been written yet.
     pub first_offset: i64,
     /// First offset written under the stream's current schema, if the schema was migrated.

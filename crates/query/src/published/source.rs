@@ -147,7 +147,7 @@ impl TableReader<'_> {
         Ok(PublishedStream {
             name: metadata.stream.clone(),
             stream_id: metadata.stream_id.clone(),
-            snapshot: StreamSnapshot { schema, offsets, erased, logs, store, guard: None },
+            snapshot: StreamSnapshot { schema, offsets, erased, latest_by: None, logs, store, guard: None },
             skipped,
             is_retired: retired_end.is_some(),
             is_in_offset_order: all_logs.iter().all(|(log, _)| is_unsorted(log)),

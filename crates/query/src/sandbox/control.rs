@@ -44,11 +44,15 @@ pub(crate) struct QueryControl {
     cancellation: Arc<CancellationToken>,
     pub(super) heap: Arc<QueryHeap>,
     is_planning: AtomicBool,
-    _slot: OwnedSemaphorePermit,
+    _slot: Option<OwnedSemaphorePermit>,
 }
 
 impl QueryControl {
-    pub(crate) fn new(cancellation: Arc<CancellationToken>, heap: Arc<QueryHeap>, slot: OwnedSemaphorePermit) -> Self {
+    pub(crate) fn new(
+        cancellation: Arc<CancellationToken>,
+        heap: Arc<QueryHeap>,
+        slot: Option<OwnedSemaphorePermit>,
+    ) -> Self {
         Self { cancellation, heap, is_planning: AtomicBool::new(true), _slot: slot }
     }
 

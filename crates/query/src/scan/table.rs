@@ -148,6 +148,15 @@ impl StreamTable {
         &self.state.name
     }
 
+    pub(crate) fn stream_schema(&self) -> &streamcast_proto::Schema {
+        &self.state.snapshot.schema
+    }
+
+    /// See [`StreamSnapshot::latest_by`].
+    pub(crate) fn latest_by(&self) -> Option<&[String]> {
+        self.state.snapshot.latest_by.as_deref()
+    }
+
     /// The order of the table's scans, if it is not that of storage.
     pub(crate) fn order(&self) -> Option<ScanOrder> {
         self.order

@@ -17,7 +17,7 @@ const MAX_ORDERED_BIN_NS: i64 = 60_000_000_000;
 /// The expressions of the first input are the group keys, and then the arguments and the filter of each call. The second
 /// input is the [fallback](super::fallback).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct AggregateSpec {
+pub(crate) struct AggregateSpec {
     pub(super) group_count: usize,
     /// The position of the time bin among the group keys. With one, the groups are sorted by it and then by the others.
     pub(super) bin: Option<usize>,

@@ -22,11 +22,11 @@ pub(crate) const TOLERANCE_MARKS: [(&str, Operator); 4] = [
 
 /// The expressions of each input are its time, then its operand of the tolerance if there is one, then its keys.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct AsOfSpec {
+pub(crate) struct AsOfSpec {
     /// Compares the left time with the right one.
-    pub(super) condition: Operator,
+    pub(crate) condition: Operator,
     /// A further comparison, which the nearest row must satisfy.
-    pub(super) tolerance: Option<Operator>,
+    pub(crate) tolerance: Option<Operator>,
 }
 
 pub(crate) fn lower_as_of_joins(

@@ -134,20 +134,25 @@ impl AsOfMerge {
     /// Joins the left rows from `start` on with their `matches`.
     fn output(&self, left: &Cursor, start: usize, matches: &[RowPosition]) -> Result<RecordBatch> {
         let mut right = self.latest.gather(matches)?;
-        if let Some(tolerance) = self.spec.tolerance
-            && let Some(times) = right.pop()
-        {
-            let bounds = ColumnarValue::Array(left.values[1].slice(start, matches.len()));
-            let is_near = apply_cmp(tolerance, &bounds, &ColumnarValue::Array(times))?.into_array(matches.len())?;
-            let is_near = is_near.as_boolean();
-            let is_near =
-                is_near.nulls().map_or_else(|| is_near.values().clone(), |nulls| nulls.inner() & is_near.values());
-            let is_far = BooleanArray::new(!&is_near, None);
-            right = right.iter().map(|column| nullif(column, &is_far)).collect::<Result<_, _>>()?;
+        if let Some(tolerance) = self.spec.tolerance {
+            null_distant_rows(&mut right, tolerance, left.values[1].slice(start, matches.len()))?;
         }
         let columns = left.batch.columns().iter().map(|column| column.slice(start, matches.len()));
         self.execution.batch(columns.chain(right).collect(), matches.len())
     }
+}
+
+/// Removes the last of the `right` columns, and makes the others null where `bounds` and that column fail `tolerance`.
+pub(crate) fn null_distant_rows(right: &mut Vec<ArrayRef>, tolerance: Operator, bounds: ArrayRef) -> Result<()> {
+    let Some(times) = right.pop() else { return Ok(()) };
+    let rows = bounds.len();
+    let is_near =
+        apply_cmp(tolerance, &ColumnarValue::Array(bounds), &ColumnarValue::Array(times))?.into_array(rows)?;
+    let is_near = is_near.as_boolean();
+    let is_near = is_near.nulls().map_or_else(|| is_near.values().clone(), |nulls| nulls.inner() & is_near.values());
+    let is_far = BooleanArray::new(!&is_near, None);
+    *right = right.iter().map(|column| nullif(column, &is_far)).collect::<Result<_, _>>()?;
+    Ok(())
 }
 
 impl BatchSource for AsOfMerge {

@@ -3,10 +3,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use arrow::array::{Array as _, ArrayRef, AsArray as _, Float64Array, Int64Array};
+use arrow::array::{Array as _, ArrayRef, AsArray as _, BinaryArray, Float64Array, Int64Array};
 use arrow::buffer::NullBuffer;
 use arrow::datatypes::{DataType, Float64Type};
+use datafusion::common::exec_datafusion_err;
 use datafusion::error::Result;
+use serde::{Deserialize, Serialize};
 
 use super::window_calls::{KeyedRows, WindowState};
 use super::window_plan::{Frame, FrameAggregate};
@@ -84,6 +86,18 @@ where
         let row_bytes = size_of::<i64>() + size_of::<S>() + size_of::<S::Value>();
         self.frames.keys.capacity() * size_of::<KeyFrame<S>>() + 2 * self.frames.held_rows * row_bytes
     }
+
+    fn save(&self) -> Result<ArrayRef> {
+        let frames = self.frames.keys.iter().map(|frame| postcard::to_vec(frame).map(Some));
+        Ok(Arc::new(frames.collect::<Result<BinaryArray, _>>().map_err(|error| exec_datafusion_err!("{error:?}"))?))
+    }
+
+    fn load(&mut self, saved: &ArrayRef) -> Result<()> {
+        let frames = saved.as_binary::<i32>().iter().flatten().map(postcard::from_bytes_exact);
+        self.frames.keys = frames.collect::<Result<_, _>>().map_err(|error| exec_datafusion_err!("{error:?}"))?;
+        self.frames.held_rows = self.frames.keys.iter().map(|frame| frame.positions.len()).sum();
+        Ok(())
+    }
 }
 
 /// The current frame of each key.
@@ -93,7 +107,9 @@ struct Frames<S: Summary> {
     held_rows: usize,
 }
 
-#[derive(Default)]
+/// Views store this, and the summaries in it, so their fields are part of the storage format.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(bound = "")]
 struct KeyFrame<S: Summary> {
     values: SlidingQueue<S>,
     /// The rank or the row number of each value.
@@ -154,7 +170,7 @@ impl<S: Summary> Frames<S> {
     }
 }
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct Count(i64);
 
 impl Summary for Count {
@@ -169,7 +185,7 @@ impl Summary for Count {
     }
 }
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct ExactSum {
     sum: i128,
     has_rows: bool,
@@ -194,7 +210,7 @@ impl Summary for ExactSum {
 }
 
 /// No widened value is `i128::MIN`, so that stands for none.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct Greatest(i128);
 
 impl Default for Greatest {
@@ -215,7 +231,7 @@ impl Summary for Greatest {
     }
 }
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct DoubleSum {
     count: f64,
     sum: f64,

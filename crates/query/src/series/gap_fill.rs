@@ -26,7 +26,7 @@ pub(super) enum FillMethod {
 
 /// The input is an aggregation. The expressions are the width of a bucket, the bounds, and the values to fill.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct GapFillSpec {
+pub(crate) struct GapFillSpec {
     /// The number of the input's first columns that identify a group.
     pub(super) group_count: usize,
     /// The position of the bucket among them.

@@ -12,70 +12,81 @@ use crate::sandbox::expanded_bytes;
 const SLACK_BYTES: usize = 2 << 20;
 
 /// The index of a batch and of a row in it.
-pub(super) type RowPosition = (usize, usize);
+pub(crate) type RowPosition = (usize, usize);
 
 /// The position of the row that stands for a missing one.
-pub(super) const DEFAULT_ROW: RowPosition = (0, 0);
+pub(crate) const DEFAULT_ROW: RowPosition = (0, 0);
 
 /// Recent batches, and slots that refer to rows in them.
-pub(super) struct HeldRows {
+pub(crate) struct HeldRows {
     /// The arrays of each column.
     columns: Vec<Vec<ArrayRef>>,
     batches: usize,
-    pub(super) slots: Vec<RowPosition>,
+    pub(crate) slots: Vec<RowPosition>,
     bytes: usize,
+    /// The part of `bytes` that small batches count without using it.
+    padding_bytes: usize,
     compacted_bytes: usize,
 }
 
 impl HeldRows {
     /// `default` has one row, for [`DEFAULT_ROW`].
-    pub(super) fn new(default: Vec<ArrayRef>) -> Self {
+    pub(crate) fn new(default: Vec<ArrayRef>) -> Self {
         let columns = default.into_iter().map(|column| vec![column]).collect();
-        Self { columns, batches: 1, slots: Vec::new(), bytes: 0, compacted_bytes: 0 }
+        Self { columns, batches: 1, slots: Vec::new(), bytes: 0, padding_bytes: 0, compacted_bytes: 0 }
     }
 
     /// Adds a batch and returns its index.
-    pub(super) fn push(&mut self, batch: &[ArrayRef]) -> usize {
+    pub(crate) fn push(&mut self, batch: &[ArrayRef]) -> usize {
         for (arrays, array) in self.columns.iter_mut().zip(batch) {
             // Many tiny batches would slow down each gather.
-            self.bytes += expanded_bytes(array).max(SLACK_BYTES / 64);
+            let bytes = expanded_bytes(array);
+            self.padding_bytes += (SLACK_BYTES / 64).saturating_sub(bytes);
+            self.bytes += bytes.max(SLACK_BYTES / 64);
             arrays.push(array.clone());
         }
         self.batches += 1;
         self.batches - 1
     }
 
-    pub(super) fn gather(&self, rows: &[RowPosition]) -> Result<Vec<ArrayRef>> {
-        let gather =
-            |arrays: &Vec<ArrayRef>| interleave(&arrays.iter().map(AsRef::as_ref).collect::<Vec<&dyn Array>>(), rows);
-        Ok(self.columns.iter().map(gather).collect::<Result<_, _>>()?)
+    pub(crate) fn gather(&self, rows: &[RowPosition]) -> Result<Vec<ArrayRef>> {
+        (0..self.columns.len()).map(|column| self.gather_column(column, rows)).collect()
     }
 
-    pub(super) fn needs_compaction(&self) -> bool {
+    pub(crate) fn gather_column(&self, column: usize, rows: &[RowPosition]) -> Result<ArrayRef> {
+        Ok(interleave(&self.columns[column].iter().map(AsRef::as_ref).collect::<Vec<&dyn Array>>(), rows)?)
+    }
+
+    pub(crate) fn needs_compaction(&self) -> bool {
         self.bytes > 2 * self.compacted_bytes + SLACK_BYTES
     }
 
     /// Frees the rows that are in no slot. Positions outside the slots become invalid.
-    pub(super) fn compact(&mut self) -> Result<()> {
+    pub(crate) fn compact(&mut self) -> Result<()> {
         let kept: Vec<ArrayRef> = self.gather(&self.slots)?.into_iter().map(detach).collect();
         self.columns.iter_mut().for_each(|arrays| arrays.truncate(1));
         self.batches = 1;
-        self.bytes = 0;
+        (self.bytes, self.padding_bytes) = (0, 0);
         let batch = self.push(&kept);
         self.compacted_bytes = self.bytes;
-        for (row, slot) in self.slots.iter_mut().enumerate() {
+        for (row, slot) in self.slots.iter_mut().enumerate().filter(|(_, slot)| **slot != DEFAULT_ROW) {
             *slot = (batch, row);
         }
         Ok(())
     }
 
-    pub(super) fn size_bytes(&self) -> usize {
+    /// Like [`Self::size_bytes`], without the minimum size of a batch.
+    pub(crate) fn data_bytes(&self) -> usize {
+        self.size_bytes() - self.padding_bytes
+    }
+
+    pub(crate) fn size_bytes(&self) -> usize {
         self.bytes + self.slots.capacity() * size_of::<RowPosition>()
     }
 }
 
 /// Returns `array` without references to the text of other rows.
-pub(super) fn detach(array: ArrayRef) -> ArrayRef {
+pub(crate) fn detach(array: ArrayRef) -> ArrayRef {
     match array.as_string_view_opt() {
         Some(views) => Arc::new(views.gc()),
         None => array,

@@ -12,23 +12,27 @@ use datafusion::physical_plan::aggregates::order::GroupClustering;
 /// The base-2 logarithm of the number of entries in the cache of short strings.
 const CACHE_BITS: u32 = 14;
 
+/// Smaller batches, such as those of a quiet view, do not pay for the cache.
+const MIN_CACHED_ROWS: usize = 256;
+
 /// No string has this view.
 const VACANT: u128 = u128::MAX;
 
 /// Gives each distinct key a number, counting from 0. Without key columns, all rows have the key 0.
 #[derive(Default)]
-pub(super) struct KeyIds {
+pub(crate) struct KeyIds {
     values: Option<Box<dyn GroupValues>>,
     /// A direct-mapped cache. A view contains a string of up to 12 bytes, as most symbols are, and so identifies it.
     short_strings: Vec<(u128, usize)>,
 }
 
 impl KeyIds {
-    pub(super) fn intern(&mut self, columns: &[ArrayRef], rows: usize) -> Result<Vec<usize>> {
+    pub(crate) fn intern(&mut self, columns: &[ArrayRef], rows: usize) -> Result<Vec<usize>> {
         match columns {
             [] => Ok(vec![0; rows]),
             [column]
-                if self.count() < 1 << (CACHE_BITS - 2)
+                if rows >= MIN_CACHED_ROWS
+                    && self.count() < 1 << (CACHE_BITS - 2)
                     && let Some(strings) = column.as_string_view_opt().filter(|strings| strings.null_count() == 0) =>
             {
                 self.intern_strings(strings)
@@ -74,12 +78,12 @@ impl KeyIds {
     }
 
     /// An upper bound of the numbers so far.
-    pub(super) fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.values.as_ref().map_or(1, |values| values.len())
     }
 
     /// Omits the cache, whose size is fixed.
-    pub(super) fn size_bytes(&self) -> usize {
+    pub(crate) fn size_bytes(&self) -> usize {
         self.values.as_ref().map_or(0, |values| values.size())
     }
 }

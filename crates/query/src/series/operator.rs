@@ -37,7 +37,7 @@ use super::{as_of_merge, gap_rows};
 
 /// The work of an operator. Each kind documents the layout of its expressions.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) enum SeriesKind {
+pub(crate) enum SeriesKind {
     AsOfJoin(AsOfSpec),
     KeyedWindow(WindowSpec),
     KeyedAggregate(AggregateSpec),
@@ -56,28 +56,28 @@ impl SeriesKind {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct SeriesInput {
-    pub(super) plan: LogicalPlan,
+pub(crate) struct SeriesInput {
+    pub(crate) plan: LogicalPlan,
     /// The expressions that the operator evaluates on this input.
-    pub(super) exprs: Vec<Expr>,
+    pub(crate) exprs: Vec<Expr>,
     /// The order that DataFusion must establish. Empty if none is needed, or if a scan provides it.
-    pub(super) sort_by: Vec<SortExpr>,
+    pub(crate) sort_by: Vec<SortExpr>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct SeriesNode {
-    pub(super) kind: SeriesKind,
-    pub(super) inputs: Vec<SeriesInput>,
-    pub(super) schema: DFSchemaRef,
+pub(crate) struct SeriesNode {
+    pub(crate) kind: SeriesKind,
+    pub(crate) inputs: Vec<SeriesInput>,
+    pub(crate) schema: DFSchemaRef,
 }
 
 impl SeriesNode {
-    pub(super) fn of(plan: &LogicalPlan) -> Option<&Self> {
+    pub(crate) fn of(plan: &LogicalPlan) -> Option<&Self> {
         let LogicalPlan::Extension(extension) = plan else { return None };
         extension.node.as_any().downcast_ref()
     }
 
-    pub(super) fn into_plan(self) -> LogicalPlan {
+    pub(crate) fn into_plan(self) -> LogicalPlan {
         LogicalPlan::Extension(Extension { node: Arc::new(self) })
     }
 }

@@ -18,7 +18,7 @@ const MAX_LAG_ROWS: i64 = 1024;
 ///
 /// A second input, if there is one, is the [fallback](super::fallback).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct WindowSpec {
+pub(crate) struct WindowSpec {
     pub(super) is_descending: bool,
     pub(super) key_count: usize,
     /// Each call, and the number of its arguments.
@@ -26,15 +26,20 @@ pub(super) struct WindowSpec {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) enum WindowCall {
+pub(crate) enum WindowCall {
     RowNumber,
-    Lag { rows: usize, default: ScalarValue },
+    /// The value in the first row of the partition. Only views use this.
+    First,
+    Lag {
+        rows: usize,
+        default: ScalarValue,
+    },
     ExponentialAverage,
     Aggregate(FrameAggregate, Frame),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum FrameAggregate {
+pub(crate) enum FrameAggregate {
     Count,
     /// The sum of integers or decimals.
     ExactSum,
@@ -46,11 +51,11 @@ pub(super) enum FrameAggregate {
 
 /// A frame that ends with the current row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Frame {
+pub(crate) struct Frame {
     /// Whether the extent is a distance in time, so that the frame also has the later rows of the same time.
-    pub(super) is_range: bool,
+    pub(crate) is_range: bool,
     /// `None` for `UNBOUNDED PRECEDING`.
-    pub(super) extent: Option<i64>,
+    pub(crate) extent: Option<i64>,
 }
 
 /// Returns the keyed form of `window`, if it has one. `consumer` is the order that a keyed window above it needs.
@@ -101,7 +106,7 @@ pub(super) fn keyed_window(window: &Window, consumer: Option<Ordering>) -> Resul
 }
 
 /// Returns a call and the arguments that it reads, or `None` if only DataFusion can compute it.
-fn plan_call<'a>(
+pub(crate) fn plan_call<'a>(
     call: &'a WindowFunction,
     is_reversed: bool,
     time_type: &DataType,

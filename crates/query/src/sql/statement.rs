@@ -69,6 +69,18 @@ impl ParsedStatement {
         self.tokens.iter().any(|token| matches!(&token.token, Token::Word(word) if is_wanted(word)))
     }
 
+    /// Whether a select list has `*` or `table.*`.
+    pub(crate) fn has_wildcard(&self) -> bool {
+        let tokens = self.tokens.iter().map(|it| &it.token).filter(|token| !matches!(token, Token::Whitespace(_)));
+        tokens.collect::<Vec<_>>().array_windows().any(|pair| match pair {
+            [Token::Mul, Token::Comma] => true,
+            [Token::Mul, Token::Word(word)] => {
+                [Keyword::FROM, Keyword::EXCLUDE, Keyword::EXCEPT, Keyword::REPLACE].contains(&word.keyword)
+            }
+            _ => false,
+        })
+    }
+
     pub(crate) fn kind(&self) -> StatementKind {
         self.kind
     }

@@ -142,7 +142,7 @@ impl StreamSource for TestSource {
         let first = unsealed.rows.keys().next().copied();
         live.unsealed = first.map(|first| UnsealedRows { offsets: first..offsets.end, reader: unsealed });
         let (schema, store) = (live.schema.clone(), ObjectStoreClient::default());
-        Ok(StreamSnapshot { schema, offsets, erased, logs, store, guard: None })
+        Ok(StreamSnapshot { schema, offsets, erased, latest_by: None, logs, store, guard: None })
     }
 }
 

@@ -115,6 +115,12 @@ impl RequestError {
         Self::new(ErrorKind::Conflict, "stream_retired", "the stream is retired and read-only")
     }
 
+    /// Error for a change of the rows or the settings of a view.
+    #[must_use]
+    pub fn is_view() -> Self {
+        Self::new(ErrorKind::Conflict, "stream_is_view", "the stream is a view; change its source instead")
+    }
+
     /// `stream_deleted`: the stream with this id has been deleted.
     #[must_use]
     pub fn deleted(id: &str) -> Self {

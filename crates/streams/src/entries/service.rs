@@ -34,7 +34,7 @@ use super::validator::memory::{CompiledValidatorSlot, ValidatorMemory};
 use super::waiters::CommitWaiters;
 use super::write::fingerprint::RequestFingerprint;
 use super::write::purge::ErasedRowPurgeTasks;
-use crate::{ErrorKind, ServiceError, StreamManager, StreamRef};
+use crate::{ErrorKind, ServiceError, StreamManager, StreamRef, ViewPlanner, ViewSignals};
 
 /// A served durable stream together with its state in the service (ids, validator, concurrency limits).
 pub struct DurableStream {
@@ -59,6 +59,8 @@ pub struct DurableStream {
     pub(super) search_lock: Arc<tokio::sync::Mutex<()>>,
     /// Time of the last insert by a client without a publisher connection, in microseconds.
     last_insert_us: AtomicI64,
+    /// Unused unless the stream is a view.
+    pub view_signals: ViewSignals,
 }
 
 /// A stream's CEL row validator and hole count (offsets without a row). Handles from before and after a restart of the
@@ -153,7 +155,7 @@ impl DurableStream {
     }
 
     /// Adds `offsets` to the stream's count of holes (offsets without a readable row) after rows were erased.
-    pub(super) fn add_skipped_offsets(&self, offsets: i64) {
+    pub(crate) fn add_skipped_offsets(&self, offsets: i64) {
         self.retained.skipped_offsets.fetch_add(offsets, Release);
     }
 
@@ -177,7 +179,7 @@ pub struct StreamService {
     pub(super) jobs: JobSender,
     pub(super) readers: ReaderPoolHandle,
     pub(super) seek: SeekHandle,
-    pub(super) waiters: CommitWaiters,
+    pub(crate) waiters: CommitWaiters,
     /// The clients that follow a stream as server-sent events.
     pub followers: Arc<FollowerRegistry>,
     pub(super) process: Arc<ProcessState>,
@@ -219,6 +221,8 @@ pub struct StreamService {
     pub(super) read_cache: ReadCache,
     pub(super) ticker: ReaderWakeupTimer,
     pub(crate) uploads: crate::load::Uploads,
+    /// Plans new views. It stays empty in a build without SQL.
+    pub view_planner: OnceLock<Arc<dyn ViewPlanner>>,
 }
 
 /// The threads on which an operation runs. Each kind of waiting has its own, so that it cannot starve the others.
@@ -270,6 +274,7 @@ impl StreamService {
             parse_pool: BlockingTaskLimiter::new(MAX_PARSING),
             validation_slots: Arc::new(Semaphore::new(MAX_PARSING - 1)),
             uploads: Default::default(),
+            view_planner: OnceLock::new(),
             erasure_pool: BlockingTaskLimiter::new(MAX_LARGE_ERASURES),
             compile_pool: BlockingTaskLimiter::new(MAX_COMPILING),
             create_pool: BlockingTaskLimiter::new(MAX_CREATING),
@@ -455,8 +460,11 @@ impl StreamService {
         let offset_ids_end = recorded.offset_batch_id_ends.get(&journal_id).map_or(0, |end| *end);
         drop(recorded);
         let mut known = self.streams.write().unwrap_or_else(PoisonError::into_inner);
-        // Another thread may have cached a handle for this stream while the lock was released. If so, reuse its row
-        // validator and hole count, so that all handles see the same updates.
+        // Another thread may have cached a handle for this stream while the lock was released. If so, reuse it or its
+        // row validator and hole count, so that all handles see the same updates.
+        if let Some(stream) = known.get(&journal_id).filter(|stream| Arc::ptr_eq(&stream.served, served)) {
+            return Ok(Arc::clone(stream));
+        }
         let retained = known.get(&journal_id).map_or(retained, |stream| Arc::clone(&stream.retained));
         let stream = Arc::new(DurableStream {
             served: Arc::clone(served),
@@ -469,6 +477,7 @@ impl StreamService {
             validation_slots: Arc::new(Semaphore::new(MAX_VALIDATING)),
             search_lock: Arc::default(),
             last_insert_us: AtomicI64::new(0),
+            view_signals: ViewSignals::default(),
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),
         });
         known.insert(journal_id, Arc::clone(&stream));
@@ -596,7 +605,7 @@ impl StreamService {
         self.run_admin_job(AdminJob::command(command, reply), receiver).await
     }
 
-    async fn run_admin_job<T>(
+    pub(crate) async fn run_admin_job<T>(
         &self,
         job: AdminJob,
         receiver: oneshot::Receiver<Result<T, JournalError>>,
@@ -614,7 +623,7 @@ impl StreamService {
 
     /// Runs all steps of `command`. Only one such step enters the writer's queue at a time, so that an append never
     /// waits behind many fsyncs.
-    pub(super) async fn run_write_command(&self, mut command: Command) -> Result<CommandOutcome, RequestError> {
+    pub(crate) async fn run_write_command(&self, mut command: Command) -> Result<CommandOutcome, RequestError> {
         loop {
             let permit = Arc::clone(&self.write_permit).acquire_owned().await.ok();
             match self.run_command(command, permit).await? {

@@ -140,6 +140,7 @@ fn loaded_inputs(args: &LoadArgs, earlier: &[LoadRecord]) -> Result<Vec<usize>, 
 impl<J: JournalAccess> StreamOperations<'_, J> {
     /// Begins a load. Returns no [`PendingLoad`] if the plan has the result.
     pub(super) fn begin_load(&mut self, args: &LoadArgs) -> Result<(LoadPlan, Option<PendingLoad>), ServiceError> {
+        self.ensure_not_view(&args.stream)?;
         if args.inputs.iter().map(|input| &input.digest).chain([&args.id]).any(|text| text.len() > MAX_ID_BYTES) {
             return Err(LoadError::InvalidRequest(format!("an id or digest exceeds {MAX_ID_BYTES} bytes")).into());
         }

@@ -23,6 +23,7 @@ use super::lake_setup::{StreamMaintenanceRegistrar, StreamMetadataSummary, has_m
 use super::startup::{StartupFailures, map_in_parallel};
 use super::validate::{StartupMigrationPhase, ValidatedStreamConfig, validate_stream, validate_streams};
 use crate::error::ServiceError;
+use crate::views::define::{VIEW_SLOW_POLICY, roles_of};
 
 /// Per-subscriber backlog limit of the internal console stream, in bytes.
 const CONSOLE_BACKLOG_BYTES: u64 = 4 << 20;
@@ -226,11 +227,18 @@ fn undeclared(config: &BrokerConfig, managed: &[String], journal: &Journal) -> R
 pub(crate) fn config_from_record(record: JournalStreamMetadata) -> Result<StreamConfig, ServiceError> {
     let schema = json::deserialize(&record.schema_canonical)
         .map_err(|error| ServiceError::InvalidStoredSchema { name: record.name.clone(), detail: error.to_string() })?;
-    Ok(StreamConfig {
-        exactly_once: Some(record.exactly_once),
-        sort_by: record.sort_by,
-        ..StreamConfig::undeclared(record.name, Some(schema))
-    })
+    let undeclared = undeclared_config(&record);
+    Ok(StreamConfig { schema: Some(schema), durable_unspecified: false, sort_by: record.sort_by, ..undeclared })
+}
+
+/// The settings of a stream that nothing declares, without its schema and sort order.
+pub(crate) fn undeclared_config(record: &JournalStreamMetadata) -> StreamConfig {
+    let config =
+        StreamConfig { exactly_once: Some(record.exactly_once), ..StreamConfig::undeclared(&record.name, None) };
+    match &record.view {
+        Some(view) => StreamConfig { roles: roles_of(view), slow: VIEW_SLOW_POLICY, ..config },
+        None => config,
+    }
 }
 
 /// Rejects stream names that are reserved for the broker's internal streams.
@@ -322,6 +330,7 @@ pub fn served_stream(
         floor: record.and_then(|record| record.floor),
         first_offset_fitting: parts.metadata.as_ref().and_then(|metadata| metadata.first_offset_fitting),
         retention_floor: parts.metadata.as_ref().map(|metadata| metadata.retention_floor.clone()).unwrap_or_default(),
+        view: record.and_then(|record| record.view.clone()).map(Arc::from),
         retired: parts.metadata.as_ref().and_then(|metadata| metadata.retired),
         roles,
         event_time,

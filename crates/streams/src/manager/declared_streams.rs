@@ -20,7 +20,7 @@ use super::startup::StartupFailures;
 use super::stream_manager::StreamManager;
 use super::{cleanup, lifecycle};
 use crate::error::ServiceError;
-use crate::operations::validator::check_stored_validator;
+use crate::operations::validator::check_next_schema;
 use crate::registry::runtime::StreamLifecycleController;
 use crate::registry::runtime::{
     OpenStreamParams, StartedStreamIdentity, StreamReadWriteAccess, StreamStateChangeError,
@@ -339,7 +339,7 @@ impl StreamLifecycleController for StreamManager {
             None => check_migration(self.root(), name, &schema, sort_by),
         };
         let outcome =
-            outcome.map_err(ServiceError::from).and_then(|()| check_stored_validator(&self.journal(), name, &schema));
+            outcome.map_err(ServiceError::from).and_then(|()| check_next_schema(&self.journal(), name, &schema));
         if let Err(error) = &outcome {
             tracing::warn!(stream = name, error = %error.coded(), help = error.help_text(), "migration rejected");
         }

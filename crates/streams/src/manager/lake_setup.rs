@@ -23,7 +23,7 @@ use super::startup::StartupFailures;
 use super::validate::{StartupMigrationPhase, validate_streams};
 use super::{build, cleanup, declared_streams};
 use crate::error::{ServiceError, UnusableSettingError};
-use crate::operations::validator::check_stored_validator;
+use crate::operations::validator::check_next_schema;
 use crate::{StreamRegistryError, StreamRegistryRecord, read_declaration, read_declarations};
 
 /// The parts of a stream's metadata that client sessions need.
@@ -193,7 +193,7 @@ pub fn migrate_declared(config: &BrokerConfig) -> Result<(), ServiceError> {
                 return Err(error.for_key(ConfigKey::stream(&declared.name, "migrate")).into());
             }
             SchemaMigrationStatus::NewLog => {
-                check_stored_validator(root.journal(), &declared.name, &schema)?;
+                check_next_schema(root.journal(), &declared.name, &schema)?;
                 begins_log = true;
             }
         }

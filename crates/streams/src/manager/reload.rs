@@ -11,7 +11,7 @@ use super::stream_manager::StreamManager;
 use super::validate::{validate_stream, with_stored_schema};
 use crate::StreamRegistryError;
 use crate::error::{ServiceError, UnusableSettingError};
-use crate::operations::validator::check_stored_validator;
+use crate::operations::validator::check_next_schema;
 
 impl StreamManager {
     /// Makes the served streams match the `[[stream]]` sections of `new`, as a restart would. Streams whose declaration
@@ -23,7 +23,8 @@ impl StreamManager {
     pub fn reload(&self, new: &BrokerConfig) -> Result<(), ServiceError> {
         let Some(_running) = self.begin_operation() else { return Ok(()) };
         let old = self.config();
-        let merged = BrokerConfig { streams: new.streams.clone(), ..BrokerConfig::clone(&old) };
+        let merged =
+            BrokerConfig { streams: new.streams.clone(), views: new.views.clone(), ..BrokerConfig::clone(&old) };
         if self.is_follower() {
             // Only the leader changes streams. This node uses the declarations for its replicas, and when it leads.
             self.replace_config(merged);
@@ -66,7 +67,7 @@ impl StreamManager {
             let error = UnusableSettingError::MigrationGuarded { name: name.clone() };
             return Err(error.for_key(ConfigKey::stream(name, "migrate")).into());
         }
-        check_stored_validator(&self.journal(), name, &schema)
+        check_next_schema(&self.journal(), name, &schema)
     }
 
     /// The schema to which `migrate = true` must migrate the stream, if it differs.

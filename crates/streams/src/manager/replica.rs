@@ -231,7 +231,7 @@ pub(super) fn replica_config(
         Some(it) => definition_config(&it.name, &it.definition),
         None => match config.streams.iter().find(|it| it.name == record.name) {
             Some(configured) => configured.clone(),
-            None => StreamConfig::undeclared(record.name.clone(), None),
+            None => build::undeclared_config(record),
         },
     };
     Some(StreamConfig { exactly_once: Some(record.exactly_once), ..declared })

@@ -19,7 +19,7 @@ use streamcast_journal::{
     ReplayPage, ReplayPageRequest, RowPage, WriterAdminHandle, WriterJob,
 };
 use streamcast_lake::{TableMaintenanceService, check_new_stream_location, copy_unique_key};
-use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, ViewDefinition};
 use streamcast_session::{ServedStream, ServedStreamsSnapshot, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_sys::{NodeStatus, ProcessState, TypeErasedResult, Watched};
@@ -256,6 +256,12 @@ impl StreamManager {
         self.table.current()
     }
 
+    /// The list of served streams, whose changes can be awaited.
+    #[must_use]
+    pub fn shared_table(&self) -> &Arc<SharedServedStreams> {
+        &self.table
+    }
+
     /// Looks up a served stream by name. A replica does not count.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<Arc<ServedStream>> {
@@ -318,6 +324,16 @@ impl StreamManager {
         declared: &StreamConfig,
         validator: Option<NewStreamValidator>,
     ) -> Result<Arc<ServedStream>, ServiceError> {
+        self.start_new(declared, validator, None)
+    }
+
+    /// Like [`Self::start_locked`]. A newly created stream is a view if `view` is given.
+    pub(crate) fn start_new(
+        &self,
+        declared: &StreamConfig,
+        validator: Option<NewStreamValidator>,
+        view: Option<Box<ViewDefinition>>,
+    ) -> Result<Arc<ServedStream>, ServiceError> {
         build::check_name(declared)?;
         let _permit = self.admin_permit();
         if self.find(&declared.name).is_some() {
@@ -344,7 +360,7 @@ impl StreamManager {
             Some(spec) => {
                 let declaration = declared.clone();
                 let (source, recorded) = validator.map(|first| (first.source, first.on_recorded)).unzip();
-                self.journal().apply(Command::create_stream(&spec, source))?;
+                self.journal().apply(Command::create_stream_or_view(&spec, source, view))?;
                 let missing = || ServiceError::NotServed { name: declared.name.clone() };
                 let id = self.record(&spec.name)?.ok_or_else(missing)?.id;
                 if let Some(recorded) = recorded {

@@ -32,6 +32,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
     pub(super) fn alter(&mut self, args: &AlterArgs) -> Result<AlteredStream, ServiceError> {
         let name = args.stream.as_str();
         let stream = self.record(name)?.ok_or_else(|| not_found(name))?.id;
+        self.ensure_not_view(name)?;
         let schema = self.stored_schema(name)?;
         let source = args.validator.as_ref().and_then(Option::as_deref);
         let compiled = source.map(|source| self.compile_validator(name, source, &schema)).transpose()?;
@@ -69,7 +70,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         compile_validator(name, source, schema, &memory)
     }
 
-    pub(super) fn stored_roles(&self, name: &str) -> Result<ColumnRoles, ServiceError> {
+    pub(crate) fn stored_roles(&self, name: &str) -> Result<ColumnRoles, ServiceError> {
         let current = MetadataStore::read_local(self.root.path(), name)?;
         Ok(current.map(|current| current.metadata.roles).unwrap_or_default())
     }

@@ -30,6 +30,9 @@ impl StreamService {
         if served.stream_id.as_deref() != Some(stream_id) {
             return Err(RejectedOperation::Replaced(name.to_owned()).into());
         }
+        if served.view.is_some() {
+            return Err(RejectedOperation::IsView(name.to_owned()).into());
+        }
         self.wait_for_subscribers(&served);
         let inserted = tokio::runtime::Handle::current().block_on(self.insert_ndjson(name, rows.into()));
         let offsets = inserted?;

@@ -8,7 +8,10 @@ use streamcast_lake::{
     DeclaredTableLayout, MetadataInitOptions, MetadataStore, check_directory_unused, check_published_prefix,
     prepare_new_stream_location,
 };
-use streamcast_proto::{ColumnRoles, DurableStreamSpec, Schema, check_new_durable_name, schema_warnings};
+use streamcast_proto::{
+    ColumnRoles, DurableStreamSpec, JournalStreamMetadata, Schema, ViewDefinition, check_new_durable_name,
+    schema_warnings,
+};
 
 use super::context::StreamOperations;
 use super::error::{RejectedOperation, not_found};
@@ -17,6 +20,7 @@ use super::service::Locking;
 use crate::error::ServiceError;
 use crate::manager::stream_manager::{NewStreamValidator, StreamManager};
 use crate::manager::{build, cleanup};
+use crate::views::define::{VIEW_SLOW_POLICY, ViewAuthor, first_difference, roles_of};
 use crate::{CreateStreamArgs, StreamService};
 
 /// Checks the name, schema and sort order of a new stream, and returns its declaration. Needs no data root, so that an
@@ -73,9 +77,23 @@ impl StreamService {
         args: &CreateStreamArgs,
         if_exists: IfExists,
     ) -> Result<CreatedStream, ServiceError> {
+        self.create_as(args, if_exists, &|_| true)
+    }
+
+    /// Like [`Self::create`], for a caller whose views may read only the streams that `may_read` accepts.
+    ///
+    /// # Errors
+    /// As [`Self::create`].
+    pub fn create_as(
+        self: &Arc<Self>,
+        args: &CreateStreamArgs,
+        if_exists: IfExists,
+        may_read: &dyn Fn(&str) -> bool,
+    ) -> Result<CreatedStream, ServiceError> {
         // The name becomes a path as soon as the operation runs.
         check_new_durable_name(&args.stream).map_err(RejectedOperation::from)?;
-        self.run(args.stream.as_str().into(), Locking::Name, |operations| operations.create(args, if_exists))
+        let author = ViewAuthor { planner: self.view_planner.get().map(|planner| &**planner), may_read };
+        self.run(args.stream.as_str().into(), Locking::Name, |operations| operations.create(args, if_exists, author))
     }
 }
 
@@ -84,9 +102,42 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         &mut self,
         args: &CreateStreamArgs,
         if_exists: IfExists,
+        author: ViewAuthor<'_>,
     ) -> Result<CreatedStream, ServiceError> {
         let name = args.stream.as_str();
-        let (declared, spec) = check_request(args)?;
+        check_new_durable_name(name).map_err(RejectedOperation::from)?;
+        let Some(view) = &args.view else {
+            if if_exists == IfExists::Compare {
+                self.ensure_not_view(name)?;
+            }
+            return self.create_stream(args, if_exists, None);
+        };
+        let Some(existing) = self.record(name)? else {
+            let new = self.define_view(args, view, author)?;
+            return self.create_stream(&new.args, if_exists, Some(new.definition.clone()));
+        };
+        let definition = existing.view.filter(|_| if_exists == IfExists::Compare);
+        let definition = definition.ok_or_else(|| RejectedOperation::NameTaken(name.to_owned()))?;
+        let roles = roles_of(&definition).initial();
+        if let Some(setting) = first_difference(view, &definition).or_else(|| args.roles.first_difference(&roles)) {
+            return Err(RejectedOperation::ViewDiffers(name.to_owned(), setting).into());
+        }
+        let created = self.finish_creation(name)?.is_some();
+        let JournalStreamMetadata { name, stream_id, end_offset, .. } = existing;
+        Ok(CreatedStream { name, stream_id, end_offset, created, warnings: Vec::new() })
+    }
+
+    fn create_stream(
+        &mut self,
+        args: &CreateStreamArgs,
+        if_exists: IfExists,
+        view: Option<Box<ViewDefinition>>,
+    ) -> Result<CreatedStream, ServiceError> {
+        let name = args.stream.as_str();
+        let (mut declared, spec) = check_request(args)?;
+        if view.is_some() {
+            declared.slow = VIEW_SLOW_POLICY;
+        }
         if let Some(source) = &args.validator {
             let schema = build::compile_schema(&declared, true)?.unwrap_or_else(Schema::any_object);
             self.compile_validator(name, source, &schema)?;
@@ -100,7 +151,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         match &existing {
             Some(_) if is_retry => {}
             Some(record) => self.compare(args, &spec, record.id)?,
-            None => self.create_new(args, declared, &spec)?,
+            None => self.create_new(args, declared, &spec, view)?,
         }
         let record = self.record(name)?.ok_or_else(|| not_found(name))?;
         Ok(CreatedStream {
@@ -149,6 +200,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         args: &CreateStreamArgs,
         mut declared: StreamConfig,
         spec: &DurableStreamSpec,
+        view: Option<Box<ViewDefinition>>,
     ) -> Result<(), ServiceError> {
         let name = args.stream.as_str();
         let is_managed = self.check_declarations(spec, &mut declared)?;
@@ -160,9 +212,9 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             NewStreamValidator { source, on_recorded: Box::new(on_recorded) }
         });
         let Some(manager) = self.manager().filter(|_| !is_managed) else {
-            return self.record_stream(args, spec, declared.published.as_deref(), validator);
+            return self.record_stream(args, spec, declared.published.as_deref(), validator, view);
         };
-        let start = || manager.start_locked(&declared, validator).map(drop);
+        let start = || manager.start_new(&declared, validator, view).map(drop);
         // A live-only stream of the configuration becomes durable.
         let started = if manager.find(name).is_some() { manager.while_stopped(name, start) } else { start() };
         if let Err(error) = &started
@@ -215,6 +267,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         spec: &DurableStreamSpec,
         published: Option<&str>,
         validator: Option<NewStreamValidator>,
+        view: Option<Box<ViewDefinition>>,
     ) -> Result<(), ServiceError> {
         let root = self.root.path().to_owned();
         let name = spec.name.as_str();
@@ -230,7 +283,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             options.bucket = Some(Arc::new(self.root.lake().store().clone()));
         }
         prepare_new_stream_location(&root, name, &options)?;
-        self.root.journal_mut().apply(Command::create_stream(spec, args.validator.clone()))?;
+        self.root.journal_mut().apply(Command::create_stream_or_view(spec, args.validator.clone(), view))?;
         if let Some(validator) = validator {
             (validator.on_recorded)(self.record(name)?.ok_or_else(|| not_found(name))?.id);
         }

@@ -26,7 +26,7 @@ pub enum DeleteMode {
 }
 
 impl StreamService {
-    /// Deletes a stream in any state, and removes its storage in the background. Calls `on_recorded` as soon as the
+    /// Deletes a stream in any state with the views that it feeds, and removes their storage in the background. Calls `on_recorded` as soon as the
     /// deletion is durable, and then waits for running work on the stream's files.
     ///
     /// # Errors
@@ -38,22 +38,27 @@ impl StreamService {
         on_recorded: impl FnOnce(),
     ) -> Result<DeletedStreamReport, ServiceError> {
         let locking = if mode == DeleteMode::Force { Locking::ForcedDeletion } else { Locking::Deletion };
-        self.run(stream, locking, |operations| operations.delete(stream.name, mode, on_recorded))
+        self.run(stream, locking, |operations| operations.delete(stream.name, mode, Box::new(on_recorded)))
     }
 }
 
 impl<J: JournalAccess> StreamOperations<'_, J> {
-    /// Without a broker, the stream's storage is removed before this returns.
-    pub(super) fn delete(
-        &mut self,
-        name: &str,
-        mode: DeleteMode,
-        on_recorded: impl FnOnce(),
-    ) -> Result<DeletedStreamReport, ServiceError> {
+    /// Fails if the configuration names the stream, or guards its history.
+    pub(crate) fn ensure_deletable(&self, name: &str) -> Result<(), ServiceError> {
         if self.configured(name).is_some() {
             return Err(RejectedOperation::Configured(name.to_owned()).into());
         }
-        self.ensure_not_guarded(name)?;
+        self.ensure_not_guarded(name)
+    }
+
+    /// Without a broker, the stream's storage is removed before this returns.
+    pub(crate) fn delete(
+        &mut self,
+        name: &str,
+        mode: DeleteMode,
+        on_recorded: Box<dyn FnOnce() + '_>,
+    ) -> Result<DeletedStreamReport, ServiceError> {
+        self.ensure_deletable(name)?;
         let record = self.record(name)?;
         // Without [registry], a declaration that is not bound to this stream has no effect.
         let is_in_effect = |declared: StreamRegistryRecord| {
@@ -67,7 +72,12 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             let journal = self.root.journal_mut();
             journal.declaration(name)?.ok_or_else(|| not_found(name))?;
             journal.apply(Command::RemoveDeclaration { name: name.to_owned() })?;
-            return Ok(DeletedStreamReport { name: name.to_owned(), stream_id: None, warnings: Vec::new() });
+            return Ok(DeletedStreamReport {
+                name: name.to_owned(),
+                stream_id: None,
+                views: Vec::new(),
+                warnings: Vec::new(),
+            });
         };
         let lake = self.root.lake();
         let mut warnings = Vec::new();
@@ -87,6 +97,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             }
             checked => checked?,
         }
+        let views = self.delete_views_of(&record.stream_id, mode, &mut warnings)?;
         let deleted = cleanup::tombstone(record.id, &record.stream_id, name);
         match self.broker {
             Some(broker) => {
@@ -104,7 +115,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
                 }
             }
         }
-        Ok(DeletedStreamReport { name: name.to_owned(), stream_id: Some(record.stream_id), warnings })
+        Ok(DeletedStreamReport { name: name.to_owned(), stream_id: Some(record.stream_id), views, warnings })
     }
 
     /// Removes the files, tables and journal rows of a deleted stream. Files go first, because on a full disk the

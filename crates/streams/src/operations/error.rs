@@ -77,6 +77,24 @@ pub enum RejectedOperation {
     #[error("stream {0:?} was deleted and created again")]
     #[diagnostic(code(stream_replaced))]
     Replaced(String),
+    #[error("cannot create the view: {0}")]
+    #[diagnostic(code(invalid_view), help("See docs/reference/views.md for the queries that a view can have."))]
+    InvalidView(String),
+    #[error("stream {0:?} is a view, so its query determines its rows and columns")]
+    #[diagnostic(code(stream_is_view), help("Change its source, or delete the view and create it again."))]
+    IsView(String),
+    #[error("stream {0:?} is not a view")]
+    #[diagnostic(code(stream_is_not_view))]
+    NotView(String),
+    #[error("view {0:?} already exists with another {1}")]
+    #[diagnostic(code(view_differs), help("Delete the view and create it again, or give the new one another name."))]
+    ViewDiffers(String, &'static str),
+    #[error("the schema changes the column {column:?}, on which the view {view:?} depends")]
+    #[diagnostic(
+        code(migration_breaks_view),
+        help("Delete the view first. One that selects `*` depends on all columns, including new ones.")
+    )]
+    BreaksView { view: String, column: String },
     #[error("the broker is starting or shutting down")]
     #[diagnostic(code(broker_unavailable), help("Retry the command."))]
     BrokerUnavailable,
@@ -104,6 +122,14 @@ impl From<ServiceError> for AdminError {
             None => error.message.clone(),
         };
         Self { kind, code: Some(error.code.to_owned()), message, help: None }
+    }
+}
+
+impl ServiceError {
+    /// Whether the request is at fault, so that repeating it would fail again.
+    #[must_use]
+    pub fn is_invalid_request(&self) -> bool {
+        kind_of(self) == AdminErrorKind::Invalid
     }
 }
 

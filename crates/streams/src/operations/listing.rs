@@ -12,7 +12,7 @@ use super::context::{StreamOperations, declarations};
 use super::error::not_found;
 use super::report::{DeclarationSource, StreamDetails, StreamState, StreamSummary};
 use crate::manager::stream_manager::StreamManager;
-use crate::{DesiredStreamState, ServiceError, StreamRegistryRecord};
+use crate::{DesiredStreamState, ServiceError, StreamRegistryRecord, ViewReport};
 
 /// Everything that mentions one stream name.
 #[derive(Default)]
@@ -29,6 +29,7 @@ pub(super) fn list(
     journal: &impl JournalAccess,
     manager: Option<&StreamManager>,
     only: Option<&str>,
+    may_read: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<StreamSummary>, ServiceError> {
     let records = match only {
         Some(name) => journal.record(name).map(Vec::from_iter),
@@ -49,10 +50,16 @@ pub(super) fn list(
     if let Some(name) = only {
         found = BTreeMap::from([found.remove_entry(name).ok_or_else(|| not_found(name))?]);
     }
-    Ok(found.into_iter().map(|(name, sources)| summarise(journal.root(), manager, name, sources)).collect())
+    Ok(found.into_iter().map(|(name, sources)| summarise(journal.root(), manager, name, sources, may_read)).collect())
 }
 
-fn summarise(root: &Path, manager: Option<&StreamManager>, name: String, sources: StreamSources<'_>) -> StreamSummary {
+fn summarise(
+    root: &Path,
+    manager: Option<&StreamManager>,
+    name: String,
+    sources: StreamSources<'_>,
+    may_read: &dyn Fn(&str) -> bool,
+) -> StreamSummary {
     let StreamSources { record, configured, declared } = sources;
     let served = manager.and_then(|manager| manager.find(&name));
     let mut error = manager.and_then(|manager| manager.failure(&name));
@@ -82,6 +89,7 @@ fn summarise(root: &Path, manager: Option<&StreamManager>, name: String, sources
     let declared_schema =
         || configured.and_then(|it| it.schema.clone()).or(declared.as_ref().map(|it| it.definition.schema_value()));
     let record = record.as_ref();
+    let view = record.and_then(|record| record.view.as_ref());
     StreamSummary {
         name,
         stream_id: record.map(|record| record.stream_id.clone()),
@@ -96,14 +104,15 @@ fn summarise(root: &Path, manager: Option<&StreamManager>, name: String, sources
         sort_by: record.map(|record| record.sort_by.clone()).unwrap_or_default(),
         created_us: record.map(|record| record.created_us),
         retired_us,
+        view: view.map(|view| ViewReport::new(view, served.as_ref().map(|served| &*served.shared), may_read)),
         schema: record.map_or_else(declared_schema, |record| json::deserialize(&record.schema_canonical).ok()),
     }
 }
 
 impl<J: JournalAccess> StreamOperations<'_, J> {
     /// Reports one stream. The storage details are empty if it has no log or cannot be opened.
-    pub(super) fn show(&self, name: &str) -> Result<StreamDetails, ServiceError> {
-        let mut listed = list(self.config, self.root.journal(), self.manager(), Some(name))?;
+    pub(super) fn show(&self, name: &str, may_read: &dyn Fn(&str) -> bool) -> Result<StreamDetails, ServiceError> {
+        let mut listed = list(self.config, self.root.journal(), self.manager(), Some(name), may_read)?;
         let summary = listed.pop().ok_or_else(|| not_found(name))?;
         let served = self.manager().and_then(|manager| manager.find(name)).filter(|served| served.durable());
         let validator = self.record(name)?.map(|record| self.root.journal().validator_source(record.id));

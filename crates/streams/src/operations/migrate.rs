@@ -13,7 +13,7 @@ use super::report::{LiveLogChange, MigratedStream};
 use super::request::MigrateArgs;
 use super::schema_change::{describe_rejections, find_lost_column};
 use super::service::{Locking, StreamRef};
-use super::validator::check_stored_validator;
+use super::validator::check_next_schema;
 use crate::{ServiceError, StreamService};
 
 impl StreamService {
@@ -39,6 +39,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         let schema = Schema::compile_new(&args.schema, true);
         let schema = schema.map_err(|source| ServiceError::Schema { name: name.to_owned(), source })?;
         self.ensure_not_guarded(name)?;
+        self.ensure_not_view(name)?;
         let pending = self.root.pending_migration(name, &schema, sort_by)?;
         let rejects = match pending {
             SchemaMigrationStatus::NewLog => self.check_new_schema(args, &schema)?,
@@ -61,7 +62,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
     /// Checks `schema` against the validator and the earlier schemas, and describes the rows that it newly rejects.
     fn check_new_schema(&self, args: &MigrateArgs, schema: &Schema) -> Result<Vec<String>, ServiceError> {
         let name = &args.stream;
-        check_stored_validator(self.root.journal(), name, schema)?;
+        check_next_schema(self.root.journal(), name, schema)?;
         let current = self.stored_schema(name)?;
         let finished = MetadataStore::read_local(self.root.path(), name)?.map(|it| it.metadata.sealed_logs);
         let earlier = finished.iter().flatten().filter_map(|log| Schema::compile(&log.schema, true).ok());

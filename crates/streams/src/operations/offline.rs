@@ -14,7 +14,8 @@ use super::report::StreamList;
 use super::{create, listing};
 use crate::manager::lake_setup::open_data_root;
 use crate::manager::placement::check_not_replicated;
-use crate::{AdminCall, AdminRequest, ServiceError};
+use crate::views::define::ViewAuthor;
+use crate::{AdminCall, AdminRequest, ServiceError, ViewChange};
 
 /// Locks the data root of `config`, creating it if it is missing, and runs one operation. A failed operation removes a
 /// data root that it created.
@@ -30,10 +31,10 @@ pub fn execute_offline(
         // Only the journal is opened, so that a data root with other faults can still be listed.
         AdminRequest::Streams { stream } => {
             let journal = open_journal(&config.root, JournalSettings::default())?;
-            let streams = listing::list(config, &journal, None, stream.as_deref())?;
+            let streams = listing::list(config, &journal, None, stream.as_deref(), call.may_read)?;
             return Ok(json!(StreamList { streams }));
         }
-        AdminRequest::Create(args) => drop(create::check_request(args)?),
+        AdminRequest::Create(args) if args.view.is_none() => drop(create::check_request(args)?),
         _ => {}
     }
     if !matches!(request, AdminRequest::Show { .. } | AdminRequest::Publishers { .. }) {
@@ -56,8 +57,14 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
     /// Runs the operation that `request` names, without taking locks.
     pub(super) fn execute(&mut self, request: AdminRequest, call: AdminCall<'_>) -> Result<Value, ServiceError> {
         Ok(match request {
-            AdminRequest::Show { stream } => json!(self.show(&stream)?),
-            AdminRequest::Create(args) => json!(self.create(&args, IfExists::Compare)?),
+            AdminRequest::Show { stream } => json!(self.show(&stream, call.may_read)?),
+            AdminRequest::Create(args) => {
+                let author = ViewAuthor { planner: call.view_planner, may_read: call.may_read };
+                json!(self.create(&args, IfExists::Compare, author)?)
+            }
+            AdminRequest::Pause { stream } => self.change_view(&stream, ViewChange::Pause).map(|()| json!({}))?,
+            AdminRequest::Resume { stream } => self.change_view(&stream, ViewChange::Resume).map(|()| json!({}))?,
+            AdminRequest::Rebuild { stream } => self.change_view(&stream, ViewChange::Rebuild).map(|()| json!({}))?,
             AdminRequest::Alter(args) => json!(self.alter(&args)?),
             AdminRequest::Migrate(args) => json!(self.migrate(&args)?),
             AdminRequest::Retain(args) => {
@@ -78,7 +85,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             }
             AdminRequest::Backup { directory, streams } => json!(self.backup(&directory, streams, call)?),
             AdminRequest::RestoreBackup(args) => json!(self.restore_backup(&args, call)?),
-            AdminRequest::Delete { stream } => json!(self.delete(&stream, DeleteMode::Force, || {})?),
+            AdminRequest::Delete { stream } => json!(self.delete(&stream, DeleteMode::Force, Box::new(|| {}))?),
             _ => return Err(RejectedOperation::NeedsBroker.into()),
         })
     }

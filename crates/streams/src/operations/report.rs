@@ -81,6 +81,8 @@ pub struct StreamSummary {
     pub created_us: Option<i64>,
     pub retired_us: Option<i64>,
     pub schema: Option<Value>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub view: Option<crate::ViewReport>,
 }
 
 /// Result of `show`.
@@ -230,6 +232,9 @@ pub struct DeletedStreamReport {
     pub name: String,
     /// `None` if only a control API declaration existed.
     pub stream_id: Option<String>,
+    /// The views that were deleted with the stream.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub views: Vec<String>,
     pub warnings: Vec<String>,
 }
 

@@ -93,6 +93,21 @@ pub enum AdminRequest {
         /// Stream name.
         stream: String,
     },
+    /// Stops a view until it is resumed.
+    Pause {
+        /// Name of the view.
+        stream: String,
+    },
+    /// Continues a paused view, or retries a failed one.
+    Resume {
+        /// Name of the view.
+        stream: String,
+    },
+    /// Erases the rows of a view, and computes them again.
+    Rebuild {
+        /// Name of the view.
+        stream: String,
+    },
     /// Restores a stream from its published tables.
     Restore(RestoreStreamArgs),
     /// Lists the open connections that lag the most.
@@ -163,6 +178,9 @@ pub struct CreateStreamArgs {
     pub exactly_once: bool,
     /// URI prefix of the stream's tables; `None` uses the broker's configuration.
     pub published: Option<String>,
+    /// Makes the stream a view, whose schema follows from its query.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub view: Option<crate::ViewArgs>,
 }
 
 /// Body of the `migrate` operation.
@@ -345,6 +363,9 @@ impl AdminRequest {
             | Self::LoadAbort { stream, .. }
             | Self::Retire { stream }
             | Self::Revive { stream }
+            | Self::Pause { stream }
+            | Self::Resume { stream }
+            | Self::Rebuild { stream }
             | Self::Restore(RestoreStreamArgs { stream, .. })
             | Self::Delete { stream } => Some(stream),
         }

@@ -32,6 +32,7 @@ impl StreamService {
 impl<J: JournalAccess> StreamOperations<'_, J> {
     pub(super) fn retire(&mut self, name: &str) -> Result<RetiredStream, ServiceError> {
         self.ensure_not_guarded(name)?;
+        self.ensure_not_view(name)?;
         self.record(name)?.ok_or_else(|| not_found(name))?;
         let retirement = self.change_log(name, |root| root.retire(name))?;
         Ok(RetiredStream { name: name.to_owned(), end_offset: retirement.end_offset })

@@ -23,6 +23,10 @@ use crate::{ControlApiError, IdempotentStreamChangeRequest, ServiceError, Stored
 pub struct AdminCall<'a> {
     /// Whether the caller may see the stream with this name in a listing.
     pub is_visible: &'a dyn Fn(&str) -> bool,
+    /// Whether the caller may read the rows of the stream with this name.
+    pub may_read: &'a dyn Fn(&str) -> bool,
+    /// Plans new views if no broker runs.
+    pub view_planner: Option<&'a dyn crate::ViewPlanner>,
     /// Reports the progress of long work. The caller receives the latest value, about once a second.
     pub progress: &'a (dyn Fn(Value) + Sync),
 }
@@ -80,7 +84,7 @@ impl StreamService {
         self.check_running()?;
         request.stream().map(|name| self.check_own(name)).transpose()?;
         Ok(match request {
-            AdminRequest::Create(args) => json!(self.create(&args, IfExists::Compare)?),
+            AdminRequest::Create(args) => json!(self.create_as(&args, IfExists::Compare, call.may_read)?),
             AdminRequest::Alter(args) => json!(self.alter(&args, None)?),
             AdminRequest::Migrate(args) => json!(self.migrate(&args, None)?),
             AdminRequest::Retain(args) => {
@@ -99,12 +103,16 @@ impl StreamService {
                 self.abort_upload(&stream, &upload);
                 json!({})
             }
-            AdminRequest::Show { stream } => json!(self.show(stream.as_str().into())?),
             AdminRequest::Streams { stream } => {
                 let manager = &*self.manager;
                 manager.takeovers.wait_blocking(stream.as_deref());
-                let mut streams =
-                    listing::list(&manager.config(), &manager.journal(), Some(manager), stream.as_deref())?;
+                let mut streams = listing::list(
+                    &manager.config(),
+                    &manager.journal(),
+                    Some(manager),
+                    stream.as_deref(),
+                    call.may_read,
+                )?;
                 streams.retain(|stream| (call.is_visible)(&stream.name));
                 json!(StreamList { streams })
             }
@@ -112,7 +120,13 @@ impl StreamService {
             AdminRequest::Disconnect { id } => json!(self.disconnect(id)?),
             request => {
                 let name = request.stream().unwrap_or_default().to_owned();
-                let is_change = matches!(request, AdminRequest::ReleasePublisher { .. });
+                let is_change = matches!(
+                    request,
+                    AdminRequest::ReleasePublisher { .. }
+                        | AdminRequest::Pause { .. }
+                        | AdminRequest::Resume { .. }
+                        | AdminRequest::Rebuild { .. }
+                );
                 let locking = if is_change { Locking::Name } else { Locking::Nothing };
                 self.run(name.as_str().into(), locking, |operations| operations.execute(request, call))?
             }
@@ -124,7 +138,7 @@ impl StreamService {
     /// # Errors
     /// Fails if there is no such stream, or its metadata cannot be read.
     pub fn show(self: &Arc<Self>, stream: StreamRef<'_>) -> Result<StreamDetails, ServiceError> {
-        self.run(stream, Locking::Nothing, |operations| operations.show(stream.name))
+        self.run(stream, Locking::Nothing, |operations| operations.show(stream.name, &|_| true))
     }
 
     /// Restores a stream from its published tables, and checks it against `declared` as if the configuration had that.

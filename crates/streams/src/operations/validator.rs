@@ -9,6 +9,7 @@ use super::error::RejectedOperation;
 use crate::ServiceError;
 use crate::entries::validator::memory::ValidatorMemory;
 use crate::entries::validator::{CelValidator, with_validator_stack};
+use crate::views::dependents::check_views;
 
 /// Compiles a new validator for the stream `name`.
 ///
@@ -25,13 +26,10 @@ pub(super) fn compile_validator(
     Ok(validator)
 }
 
-/// Fails if the stream's validator uses a column that its next schema lacks, and so would reject every row.
-pub(crate) fn check_stored_validator(
-    journal: &impl JournalAccess,
-    name: &str,
-    next: &Schema,
-) -> Result<(), ServiceError> {
+/// Fails if the stream's next schema would break a view, or lacks a column that the validator uses.
+pub(crate) fn check_next_schema(journal: &impl JournalAccess, name: &str, next: &Schema) -> Result<(), ServiceError> {
     let Some(record) = journal.record(name)? else { return Ok(()) };
+    check_views(journal, &record, next)?;
     let Some(source) = journal.validator_source(record.id)? else { return Ok(()) };
     let validator = with_validator_stack(|| CelValidator::compile_stored(&source, &Arc::default()))?;
     check_columns(name, &validator, next)

@@ -260,10 +260,14 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
 /// Returns whether `request` reads a stream's entries and prefers server-sent events.
 pub(crate) fn is_event_stream_request<B>(request: &Request<B>) -> bool {
     let path = request.uri().path().strip_prefix(BATCH_API_PREFIX).and_then(|rest| rest.strip_prefix('/'));
-    let accepts = request.headers().get_all(ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
     request.method() == Method::GET
-        && path.and_then(|path| path.split_once('/')).is_some_and(|(_, rest)| rest == "entries")
-        && ResponseFormat::negotiate(accepts) == ResponseFormat::EventStream
+        && path.and_then(|path| path.split_once('/')).is_some_and(|(_, rest)| matches!(rest, "entries" | "forming"))
+        && accepts_events(request.headers())
+}
+
+pub(super) fn accepts_events(headers: &axum::http::HeaderMap) -> bool {
+    let accepts = headers.get_all(ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
+    ResponseFormat::negotiate(accepts) == ResponseFormat::EventStream
 }
 
 /// Returns the `after` parameter, which `afterCursor` is another name for.

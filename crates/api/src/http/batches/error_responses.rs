@@ -45,18 +45,20 @@ error_responses! {
     GetRetentionErrors: STREAM_ERRORS;
     /// Error responses of setting a stream's retention.
     SetRetentionErrors: STREAM_ERRORS, BODY_ERRORS, &[(409, "history_is_guarded")];
+    /// Error responses of reading the forming rows of a view.
+    FormingErrors: STREAM_ERRORS, &[(400, "invalid_where"), (409, "no_windows")];
     /// Error responses of listing streams.
     ListStreamsErrors: &[(400, "invalid_request")];
     /// Error responses of creating a stream.
-    CreateStreamErrors: BODY_ERRORS, &[(400, "invalid_name"), (400, "invalid_validator"), (409, "stream_exists"), (422, "invalid_schema"), QUOTA_ERROR];
+    CreateStreamErrors: BODY_ERRORS, &[(400, "invalid_name"), (400, "invalid_validator"), (400, "invalid_view"), (409, "stream_exists"), (422, "invalid_schema"), QUOTA_ERROR];
     /// Error responses of getting a stream.
     GetStreamErrors: STREAM_ERRORS;
     /// Error responses of setting a stream's validator.
-    UpdateStreamErrors: STREAM_ERRORS, BODY_ERRORS, &[(400, "invalid_validator")];
+    UpdateStreamErrors: STREAM_ERRORS, BODY_ERRORS, &[(400, "invalid_validator"), (409, "stream_is_view")];
     /// Error responses of deleting a stream.
     DeleteStreamErrors: STREAM_ERRORS, &[(409, "stream_is_configured"), (409, "stream_is_declared"), (409, "stream_is_taken_over")];
     /// Error responses of inserting entries.
-    InsertErrors: STREAM_ERRORS, BODY_ERRORS, LARGE_BODY_ERRORS, &[(409, "stream_retired"), (422, "validation_failed"), QUOTA_ERROR];
+    InsertErrors: STREAM_ERRORS, BODY_ERRORS, LARGE_BODY_ERRORS, &[(409, "stream_retired"), (409, "stream_is_view"), (422, "validation_failed"), QUOTA_ERROR];
     /// Error responses of reading entries.
     ReadErrors: STREAM_ERRORS, &[
         (400, "invalid_cursor"),
@@ -70,6 +72,7 @@ error_responses! {
         (400, "invalid_entry_id"),
         (400, "invalid_where"),
         (409, "history_is_guarded"),
+        (409, "stream_is_view"),
     ];
     /// Error responses of listing erasures.
     ListErasuresErrors: STREAM_ERRORS;

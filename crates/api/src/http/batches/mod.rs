@@ -15,6 +15,7 @@ pub(crate) mod retention;
 pub(crate) mod routes;
 pub(crate) mod streaming;
 pub(crate) mod streams;
+pub(crate) mod views;
 
 pub(crate) use entries::is_event_stream_request;
 pub(crate) use openapi::BatchRoutesOpenApiDoc;

@@ -22,7 +22,8 @@ use super::routes;
         routes::erase,
         routes::erasures,
         super::retention::show,
-        super::retention::set
+        super::retention::set,
+        super::views::forming
     ),
     components(schemas(super::response::BatchError))
 )]
@@ -53,6 +54,9 @@ pub(crate) struct StreamDetailsResponseDoc {
     /// Only in the response that creates the stream: the parts of its schema that are not enforced, if any.
     #[schema(required = false)]
     warnings: Vec<String>,
+    /// Only for a view.
+    #[schema(required = false)]
+    view: super::views::ViewDetails,
 }
 
 /// One page of streams, sorted by name.
@@ -79,6 +83,7 @@ pub(crate) struct CreateStreamRequestDoc {
     #[serde(rename = "uniqueWindowS")]
     #[schema(nullable = false)]
     unique_window_s: Option<f64>,
+    view: Option<super::views::NewView>,
 }
 
 /// Request to replace or remove either a stream's validator or the roles of its columns.

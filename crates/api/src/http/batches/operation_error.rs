@@ -28,6 +28,8 @@ pub(super) fn translate(error: ServiceError) -> RequestError {
         | ServiceError::ReservedName { .. }
         | ServiceError::ForeignStream { .. } => (Invalid, "invalid_name"),
         ServiceError::Rejected(Rejected::ValidatorColumn { .. }) => (Invalid, "invalid_validator"),
+        ServiceError::Rejected(Rejected::InvalidView(_)) => (Invalid, "invalid_view"),
+        ServiceError::Rejected(Rejected::IsView(_)) => return RequestError::is_view(),
         ServiceError::Rejected(Rejected::NoEventTime(_)) => (Conflict, "no_event_time"),
         ServiceError::InvalidColumnRole { source, .. } => match source.setting() {
             "key" => (Invalid, "invalid_key"),

@@ -39,7 +39,7 @@ pub(crate) const ARROW_MEDIA_TYPE: &str = "application/vnd.apache.arrow.stream";
 pub(crate) const EVENT_STREAM_MEDIA_TYPE: &str = "text/event-stream";
 
 /// Interval of keep-alive comments on an idle event stream.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
+pub(super) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A download that has had nothing to send for this long is cancelled when the client closes its side.
 const IDLE_BEFORE_CLOSE_CHECK: Duration = Duration::from_secs(5);
@@ -163,14 +163,17 @@ pub(crate) async fn events(
         };
         Some((Ok(chunk), Some((reader, snapshot))))
     });
-    let body = Body::from_stream(preamble.chain(rows).map(|chunk: Result<Bytes, Infallible>| chunk));
+    Ok(event_stream_response(Body::from_stream(preamble.chain(rows).map(|chunk: Result<Bytes, Infallible>| chunk))))
+}
+
+pub(super) fn event_stream_response(body: Body) -> Response<Body> {
     // `X-Accel-Buffering: no` stops an nginx reverse proxy from buffering, and so delaying, the server-sent events.
     let (buffering, no) = (HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no"));
     let mut response = with_header(with_content_type(StatusCode::OK, EVENT_STREAM_MEDIA_TYPE, body), buffering, no);
     // `no-transform` stops proxies from compressing the events, for which they would buffer them.
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store, no-transform"));
     response.extensions_mut().insert(LongLivedResponseMarker);
-    Ok(response)
+    response
 }
 
 /// Streams all entries up to the current head as newline-delimited JSON.

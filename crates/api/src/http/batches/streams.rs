@@ -25,7 +25,9 @@ use super::query::QueryParams;
 use super::request::BatchApiRequestParts;
 use super::response::{HandlerResult, authorize, authorize_management};
 use super::routes::BATCH_API_PREFIX;
+use super::views::{details, parse_view};
 use crate::http::auth::audit::AuditedNewStreamName;
+use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::body::read_body;
 use crate::http::response;
@@ -56,7 +58,7 @@ pub(crate) fn list(request: BatchApiRequestParts) -> HandlerResult {
         && let Some(stream) = visible.next()
     {
         schema_bytes += stream.served.schema.as_ref().map_or(0, |schema| schema.canonical().len());
-        page.push(view(stream));
+        page.push(view(stream, &request.caller));
     }
     // If more streams follow, the pagination cursor `next` is the name of the last stream on this page.
     let next = visible.next().and_then(|_| page.last()).map_or(Value::Null, |last| last["name"].clone());
@@ -74,7 +76,10 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
     let name = match members.shift_remove("name") {
         Some(Value::String(name)) => name,
         None => {
-            reject_members_except(&members, &["validator", "schema", "key", "time", "unique", "uniqueWindowS"])?;
+            reject_members_except(
+                &members,
+                &["validator", "schema", "key", "time", "unique", "uniqueWindowS", "view"],
+            )?;
             return Err(RequestError::invalid("name is missing").into());
         }
         Some(_) => return Err(RequestError::invalid("name must be a string").into()),
@@ -98,6 +103,7 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
         }
     };
     let roles = take_roles(&mut members)?;
+    let view = members.shift_remove("view").filter(|view| !view.is_null()).map(parse_view).transpose()?;
     reject_unknown_members(&members)?;
     if !is_valid_stream_name(&name) {
         let rule = "a stream name must start with a letter or digit, contain only letters, digits, '_', '.' and '-', have at \
@@ -106,22 +112,25 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
     }
     let schema_bytes = schema.as_ref().map_or(0, |schema| schema.to_string().len());
     let quota_permit = request.service.reserve_stream(request.caller.stream_owner(), (&name, schema_bytes)).await?;
-    let pool = if validator.is_some() { OperationPool::Compile } else { OperationPool::Create };
+    let pool = if validator.is_some() || view.is_some() { OperationPool::Compile } else { OperationPool::Create };
     let args = CreateStreamArgs {
         stream: name.clone(),
         schema,
         roles,
         validator: validator.clone(),
+        view,
         ..CreateStreamArgs::default()
     };
+    let caller = request.caller.clone();
     let created = request.service.spawn(pool, move |service| {
         let _quota_permit = quota_permit;
-        service.create(&args, IfExists::Refuse)
+        service
+            .create_as(&args, IfExists::Refuse, &|name| caller.allows(AuthAction::DataRead, AuthResource::Stream(name)))
     });
     let CreatedStream { stream_id, warnings, .. } = created.await.map_err(translate)?;
     let stream = request.service.find(&id_from_uuid(&stream_id))?;
     let location = HeaderValue::from_str(&format!("{BATCH_API_PREFIX}/{}", stream.id));
-    let mut view = view_with(&stream, validator.as_deref(), u64::from(validator.is_some()));
+    let mut view = view_with(&stream, &request.caller, validator.as_deref(), u64::from(validator.is_some()));
     if !warnings.is_empty() {
         view["warnings"] = warnings.into();
     }
@@ -149,7 +158,7 @@ pub(crate) async fn change(request: BatchApiRequestParts, body: Body) -> Handler
         let args = AlterArgs { roles, ..AlterArgs::default() };
         alter(&request, &stream, OperationPool::Storage(&stream), args).await?;
         let stream = request.service.find(&stream.id)?;
-        return Ok(response::json(StatusCode::OK, view(&stream).to_string()));
+        return Ok(response::json(StatusCode::OK, view(&stream, &request.caller).to_string()));
     }
     let Some(value) = members.shift_remove("validator") else {
         return Err(RequestError::invalid("validator is missing; give an expression, or null to remove it").into());
@@ -159,7 +168,12 @@ pub(crate) async fn change(request: BatchApiRequestParts, body: Body) -> Handler
     let pool = if validator.is_some() { OperationPool::Compile } else { OperationPool::Create };
     let altered =
         alter(&request, &stream, pool, AlterArgs { validator: Some(validator), ..AlterArgs::default() }).await?;
-    let view = view_with(&stream, altered.validator.as_deref(), altered.validator_version.unwrap_or_default());
+    let view = view_with(
+        &stream,
+        &request.caller,
+        altered.validator.as_deref(),
+        altered.validator_version.unwrap_or_default(),
+    );
     Ok(response::json(StatusCode::OK, view.to_string()))
 }
 
@@ -269,7 +283,7 @@ pub(crate) fn find_managed(request: &BatchApiRequestParts) -> Result<Arc<Durable
 /// Handles `GET /v1/streams/{stream}`.
 pub(crate) fn get(request: BatchApiRequestParts) -> HandlerResult {
     let stream = find(&request, AuthAction::DataRead)?;
-    Ok(response::json(StatusCode::OK, view(&stream).to_string()))
+    Ok(response::json(StatusCode::OK, view(&stream, &request.caller).to_string()))
 }
 
 /// Looks up the request's stream after checking that the caller may perform `action` on it.
@@ -300,15 +314,15 @@ fn find_authorized(
 }
 
 /// Renders a stream as the JSON object that the API returns.
-pub(crate) fn view(stream: &DurableStream) -> Value {
+pub(crate) fn view(stream: &DurableStream, caller: &AuthenticatedHttpCaller) -> Value {
     let stored = stream.validator();
-    view_with(stream, stored.source.as_deref(), stored.version)
+    view_with(stream, caller, stored.source.as_deref(), stored.version)
 }
 
 /// Renders a stream with the given validator, so that a response shows the version its own request stored.
-fn view_with(stream: &DurableStream, validator: Option<&str>, version: u64) -> Value {
+fn view_with(stream: &DurableStream, caller: &AuthenticatedHttpCaller, validator: Option<&str>, version: u64) -> Value {
     let served = &stream.served;
-    json!({
+    let mut object = json!({
         "id": stream.id,
         "name": served.name,
         "state": if served.retired.is_some() { "retired" } else { "active" },
@@ -323,5 +337,9 @@ fn view_with(stream: &DurableStream, validator: Option<&str>, version: u64) -> V
         "time": served.roles.time,
         "unique": served.roles.unique,
         "uniqueWindowS": served.roles.unique_window_us.map(|window_us| window_us as f64 / 1e6),
-    })
+    });
+    if let Some(details) = details(stream, caller) {
+        object["view"] = json!(details);
+    }
+    object
 }

@@ -253,6 +253,7 @@ impl MetricFamilies {
             }),
         );
         self.tables(&each);
+        self.views(&each);
         let sent = each(&|labels, stream| stream.last_row_us().map(|ts_us| gauge(labels, ts_us as f64 / 1e6)));
         let help = "Time of the stream's last row, in seconds since the Unix epoch.";
         self.add(MetricType::GAUGE, "streamcast_stream_last_send_timestamp_seconds", help, sent);
@@ -587,3 +588,4 @@ fn histogram(counts: &Log2Histogram, bound: impl Fn(usize) -> f64, unit: f64) ->
 
 #[cfg(test)]
 mod tests;
+mod views;

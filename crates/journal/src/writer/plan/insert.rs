@@ -5,6 +5,7 @@ use super::{
     WriterStreamState,
 };
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, PendingIdempotencyReceipt};
+use crate::storage::views::ViewCommit;
 use crate::writer::job::AppendRequest;
 
 /// The checks that the writer applies to an HTTP batch insert in addition to those for a publish frame.
@@ -14,6 +15,8 @@ pub struct HttpInsertPreconditions {
     pub idempotency_key: Option<IdempotencyKey>,
     /// Version of the validator that accepted the rows.
     pub validator_version: u64,
+    /// Set if a view appends the rows, of which there may then be none.
+    pub view: Option<ViewCommit>,
 }
 
 /// The current time and the view of the idempotency receipt table with which the writer decides whether an HTTP insert
@@ -63,7 +66,10 @@ impl TransactionPlan {
         if insert.validator_version != state.validator.version {
             return PendingAppendOutcome::StaleValidator;
         }
-        if append.rows.count() == 0 {
+        if let Some(refusal) = state.view_refusal(insert.view.as_ref(), self.end_offset(stream, state)) {
+            return PendingAppendOutcome::Failed(refusal.to_owned());
+        }
+        if append.rows.count() == 0 && insert.view.is_none() {
             return PendingAppendOutcome::Failed("a batch must have at least one row".to_owned());
         }
         state.exclusive_ts_us = self.last_ts_us(stream, state).max(state.exclusive_ts_us);
@@ -74,7 +80,9 @@ impl TransactionPlan {
             };
         let no_rows = HttpInsertFirstOffset::NoRows(self.end_offset(stream, state));
         let first = first.map_or(no_rows, HttpInsertFirstOffset::Uncommitted);
-        state.exclusive_ts_us = ts_us;
+        state.exclusive_ts_us = state.exclusive_ts_us.max(ts_us);
+        self.view_changes
+            .extend(insert.view.into_iter().flat_map(|view| view.changes).map(|change| (state.id, change)));
         if let Some(IdempotencyKey { operation, key, body_hash }) = insert.idempotency_key {
             self.receipts
                 .insert((state.id, operation, key), PendingIdempotencyReceipt { body_hash, first, count, ts_us });

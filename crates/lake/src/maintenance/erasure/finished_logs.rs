@@ -145,6 +145,7 @@ pub(crate) async fn open_finished_log(
         sort_by: log.sort_by.clone().unwrap_or_default(),
         exactly_once: false,
         unique: None,
+        view: None,
         first_offset: log.start_offset,
         floor: None,
         end_offset: log.end_offset,

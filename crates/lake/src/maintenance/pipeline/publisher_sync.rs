@@ -101,8 +101,8 @@ pub(crate) async fn sync_before_commit(
     };
     state.recent = read(context, stream, move |reader, id| {
         let receipts = reader.receipts(id, from..receipts_end, usize::MAX, now_us)?;
-        let loads = reader.exported_loads(id)?;
-        Ok(PublisherState { validator: reader.validator(id)?, marks: reader.marks(id, &ends)?, receipts, loads })
+        let (loads, view) = (reader.exported_loads(id)?, reader.exported_view(id, false)?);
+        Ok(PublisherState { validator: reader.validator(id)?, marks: reader.marks(id, &ends)?, receipts, loads, view })
     })
     .await?;
     if state != stored.state {
@@ -142,7 +142,8 @@ fn read_version(reader: &JournalRowReader, stream: u32) -> Result<PublisherState
 fn has_entries(reader: &JournalRowReader, stream: u32) -> Result<bool, JournalError> {
     Ok(!reader.receipts(stream, i64::MIN..i64::MAX, 1, now_us())?.is_empty()
         || !reader.marks(stream, &[])?.is_empty()
-        || !reader.loads(stream, i64::MIN)?.is_empty())
+        || !reader.loads(stream, i64::MIN)?.is_empty()
+        || reader.view_definition(stream)?.is_some())
 }
 
 /// Runs a journal query for the stream on the blocking pool.

@@ -107,6 +107,7 @@ fn record(name: &str) -> JournalStreamMetadata {
         sort_by: vec!["z".to_owned()],
         exactly_once: false,
 unique: None,
+ view: None,
         first_offset: 1,
         floor: None,
         end_offset: 1,

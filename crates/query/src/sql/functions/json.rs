@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use arrow::array::{
-    Array as _, ArrayRef, AsArray as _, BinaryArray, BooleanArray, Float64Array, Int64Array, StringViewArray,
-    StringViewBuilder,
+    Array as _, ArrayRef, AsArray as _, BinaryArray, BooleanArray, Float64Array, Int64Array, ListBuilder,
+    StringBuilder, StringViewArray, StringViewBuilder,
 };
 use arrow::datatypes::{DataType, Field, FieldRef, Int64Type};
 use datafusion::common::tree_node::{Transformed, TreeNode as _};
@@ -38,6 +38,8 @@ enum JsonResult {
     Presence,
     /// The number of members or items.
     Length,
+    /// The items of an array, each as JSON.
+    Items,
     SortKey,
 }
 
@@ -45,8 +47,8 @@ enum JsonResult {
 const JSON_MARK: &str = "json";
 
 pub(super) fn register(state: &mut SessionState) -> Result<()> {
-    use JsonResult::{Boolean, Float, Integer, Json, Length, Presence, String, Text};
-    for result in [Json, Text, String, Integer, Float, Boolean, Presence, Length] {
+    use JsonResult::{Boolean, Float, Integer, Items, Json, Length, Presence, String, Text};
+    for result in [Json, Text, String, Integer, Float, Boolean, Presence, Length, Items] {
         state.register_udf(function(result))?;
     }
     state.register_expr_planner(Arc::new(JsonOperators))
@@ -142,6 +144,7 @@ impl ScalarUDFImpl for JsonFunction {
             JsonResult::Boolean => "json_get_bool",
             JsonResult::Presence => "json_contains",
             JsonResult::Length => "json_length",
+            JsonResult::Items => "json_items",
             JsonResult::SortKey => "json_sort_key",
         }
     }
@@ -169,6 +172,7 @@ impl ScalarUDFImpl for JsonFunction {
             JsonResult::Float => DataType::Float64,
             JsonResult::Boolean | JsonResult::Presence => DataType::Boolean,
             JsonResult::SortKey => DataType::Binary,
+            JsonResult::Items => DataType::new_list(DataType::Utf8, true),
         })
     }
 
@@ -192,6 +196,11 @@ impl ScalarUDFImpl for JsonFunction {
             JsonResult::Boolean => Arc::new(values.map(|value| text(value?)?.parse().ok()).collect::<BooleanArray>()),
             JsonResult::Length => Arc::new(values.map(|value| length(value?)).collect::<Int64Array>()),
             JsonResult::SortKey => Arc::new(values.map(|value| sort_key(value?)).collect::<BinaryArray>()),
+            JsonResult::Items => {
+                let mut lists = ListBuilder::new(StringBuilder::new());
+                lists.extend(values.map(|value| items(value?)));
+                Arc::new(lists.finish())
+            }
             JsonResult::Presence => {
                 Arc::new(BooleanArray::new(values.map(|value| value.is_some()).collect(), documents.nulls().cloned()))
             }
@@ -262,6 +271,18 @@ fn length(json: &str) -> Option<i64> {
         has_more = if is_object { parser.next_key().ok()?.is_some() } else { parser.array_step().ok()?.is_some() };
     }
     Some(count)
+}
+
+fn items(json: &str) -> Option<Vec<Option<&str>>> {
+    let mut parser = Jiter::new(json.as_bytes());
+    let (mut items, mut next) = (Vec::new(), parser.next_array().ok()?);
+    while let Some(peek) = next {
+        let start = parser.current_index();
+        parser.known_skip(peek).ok()?;
+        items.push(json.get(start..parser.current_index()));
+        next = parser.array_step().ok()?;
+    }
+    Some(items)
 }
 
 fn text(json: &str) -> Option<Cow<'_, str>> {

@@ -36,7 +36,7 @@ pub(crate) const STATISTICS: &[(&str, Statistic)] = &[
 ];
 
 /// A summary of pairs `(y, x)`. `xx`, `yy` and `xy` are the sums of products of deviations from the means.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Moments {
     count: f64,
     sum_y: f64,

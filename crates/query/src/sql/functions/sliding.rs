@@ -2,9 +2,12 @@
 
 use std::fmt::Debug;
 
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
 /// A summary of consecutive rows. The default is that of no rows.
-pub(crate) trait Summary: Debug + Copy + Default + Send + Sync + 'static {
-    type Value: Debug + Copy + Send + Sync;
+pub(crate) trait Summary: Debug + Copy + Default + Serialize + DeserializeOwned + Send + Sync + 'static {
+    type Value: Debug + Copy + Serialize + DeserializeOwned + Send + Sync;
 
     fn of(value: Self::Value) -> Self;
 
@@ -12,7 +15,8 @@ pub(crate) trait Summary: Debug + Copy + Default + Send + Sync + 'static {
 }
 
 /// A queue made of two stacks.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(bound = "")]
 pub(crate) struct SlidingQueue<S: Summary> {
     /// The older rows, oldest last. Each entry summarizes its row and the entries before it.
     older: Vec<S>,

@@ -159,7 +159,7 @@ impl PageOfRows {
 
 impl DurableStream {
     /// Compiles a `where` filter against the columns of the stream's rows. Fails with `Invalid` `invalid_where`.
-    pub(crate) fn predicate(&self, text: &str) -> Result<Arc<CompiledFilter>, RequestError> {
+    pub fn predicate(&self, text: &str) -> Result<Arc<CompiledFilter>, RequestError> {
         let invalid =
             |error: &dyn std::error::Error| RequestError::new(ErrorKind::Invalid, "invalid_where", error.to_string());
         let filter = ParsedRowFilter::parse(text).map_err(|error| invalid(&error))?;

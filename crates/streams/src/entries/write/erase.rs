@@ -156,6 +156,9 @@ impl StreamService {
         if self.manager.config().has_history_guard(&stream.served.name) {
             return Err(RequestError::guarded(&stream.served.name));
         }
+        if stream.served.view.is_some() {
+            return Err(RequestError::is_view());
+        }
         let (of, text) = (Arc::clone(stream), body.clone());
         let parse = move || EraseRowsRequest::parse(&of, &text);
         let is_long = body.len() > INLINE_BODY_BYTES;

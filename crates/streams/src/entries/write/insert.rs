@@ -100,6 +100,9 @@ impl StreamService {
         rates: &InsertRateLimits,
         mut reauthorize: impl FnMut() -> Result<(), RequestError>,
     ) -> Result<(CommittedBatch, bool), RequestError> {
+        if stream.served.view.is_some() {
+            return Err(RequestError::is_view());
+        }
         for _ in 0..MAX_STALE_RETRIES {
             let current = stream.validator();
             let parsed = match stream.served.retired {
@@ -123,7 +126,9 @@ impl StreamService {
                 return self.replay_insert_or(stream, body, exceeded.into()).await;
             }
             let entries = rows.count() as u32;
-            match self.commit(stream, &current, rows, keyed).await? {
+            let checks =
+                HttpInsertPreconditions { idempotency_key: keyed, validator_version: current.version, view: None };
+            match self.commit(stream, rows, checks).await? {
                 AppendOutcome::Inserted { first, count, ts_us, duplicate, dropped: dropped_indexes } => {
                     let dropped = entries.saturating_sub(count);
                     return Ok((
@@ -367,12 +372,11 @@ impl StreamService {
     }
 
     /// Queues rows for the writer and waits for the outcome of their commit.
-    async fn commit(
+    pub(crate) async fn commit(
         &self,
         stream: &DurableStream,
-        current: &VersionedRowValidator,
         rows: RowBatch,
-        keyed: Option<IdempotencyKey>,
+        checks: HttpInsertPreconditions,
     ) -> Result<AppendOutcome, RequestError> {
         let (count, bytes) = (rows.count() as i64, rows.body.len());
         self.reserve(&stream.served, count, bytes).await?;
@@ -386,10 +390,7 @@ impl StreamService {
             rows,
             frames: PublishFrames::default(),
             ts_us: now_us(),
-            insert: Some(Box::new(HttpInsertPreconditions {
-                idempotency_key: keyed,
-                validator_version: current.version,
-            })),
+            insert: Some(Box::new(checks)),
         };
         if self.jobs.send(WriterJob::Append(append)).is_err() {
             self.waiters.unregister(token);

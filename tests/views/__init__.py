@@ -1,0 +1,1 @@
+"""Views: results compared with DuckDB through kills and failovers, their lifecycle, and access to them."""
