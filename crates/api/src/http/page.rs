@@ -36,6 +36,7 @@ const SCRIPT: &str = concat!(
     include_str!("page/publish.js"),
     include_str!("page/browse.js"),
     include_str!("page/connections.js"),
+    include_str!("page/views.js"),
     include_str!("page/settings.js"),
     include_str!("page/stream.js"),
     include_str!("page/streams.js"),

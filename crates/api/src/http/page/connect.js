@@ -93,7 +93,7 @@ function snippetCredentials() {
  * Returns [label, snippet, note] entries; the note says what keeps a snippet from running. `example` is a `StreamExample`, and
  * `statsPath` is null if the stats endpoint is disabled. `max_replay` is undefined if it is unknown.
  */
-function clientSnippets({ name, state, end_offset, max_replay, validator }, example, statsPath) {
+function clientSnippets({ name, state, end_offset, max_replay, validator, view }, example, statsPath) {
   const address = streamAddress(name), credentials = snippetCredentials(), { variable, cliSetup, curl } = credentials;
   const http = `${location.protocol}//${location.host}${PATH_PREFIX}`, durable = end_offset !== null && state !== "live_only";
   const replays = durable && max_replay !== undefined && end_offset - 1 <= Math.min(max_replay ?? Infinity, MAX_SUGGESTED_REPLAY_ROWS);
@@ -112,7 +112,7 @@ function clientSnippets({ name, state, end_offset, max_replay, validator }, exam
     ["Command line", `${cliSetup}${cli("subscribe")}${durable ? " --offset earliest" : ""}`, reading],
     ["wscat (npm)", `wscat -c ${shellQuote(address + (replays ? "?offset=0" : ""))}${credentials.wscat}`, reading],
     ["Python (pip install streamcast==0.26.0)", python, reading],
-    ["Publish a row", `${cliSetup}printf '%s\\n' ${shellQuote(escapeControls(example.text))} | ${cli("publish")} -`, publishing],
+    ["Publish a row", view ? "" : `${cliSetup}printf '%s\\n' ${shellQuote(escapeControls(example.text))} | ${cli("publish")} -`, publishing],
     ["Statistics", statsPath && `curl ${shellQuote(http + statsPath)}${curl}`, requires(session.denialReason("stats.read", null))],
     ["Prometheus metrics", `curl ${shellQuote(`${http}/metrics`)}${curl}`, !session.canOnAllStreams("stats.read") && requires("requires stats.read on *")],
   ];

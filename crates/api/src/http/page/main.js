@@ -1,8 +1,13 @@
 // Entry point: maps the URL fragment to a page. A page has a `node`, its menu `section` and `enter(route)`, and optionally `leave()`,
 // `onSample(sample)` and `render()`. Only the current page sends requests.
 
+const viewDependencies = {
+  session, runAdmin, confirmDialog, byId, setText, setStatus, setNotice, setDetails, showToast, streamHref, streamLink,
+  pluralize, formatBytes, formatInstant, timeParameter,
+};
 const pages = {
-  overview: new OverviewPage(), streams: new StreamsPage(), create: new CreatePage(), stream: new StreamPage(),
+  overview: new OverviewPage(), streams: new StreamsPage(), create: new CreatePage(),
+  "create-view": new CreateViewPage(viewDependencies), stream: new StreamPage(viewDependencies),
   sql: new SqlPage(), connections: new ConnectionsPage(), access: new AccessPage(), missing: { node: byId("view-missing"), enter() {} },
 };
 let currentPage = null;
@@ -17,7 +22,7 @@ function parseRoute(fragment) {
   // `#NAME` is short for the stream's page.
   if (root !== "") return segments.length === 1 ? { page: pages.stream, name: root, tab: "details" } : { page: pages.missing };
   if (section === "streams" && name !== undefined && STREAM_TABS.includes(tab) && !rest.length) return { page: pages.stream, name, tab };
-  const exists = name === undefined && ["overview", "streams", "create", "sql", "connections", "access"].includes(section);
+  const exists = name === undefined && ["overview", "streams", "create", "create-view", "sql", "connections", "access"].includes(section);
   return { page: exists ? pages[section] : pages.missing, query: new URLSearchParams(query) };
 }
 

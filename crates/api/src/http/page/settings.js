@@ -362,13 +362,20 @@ class DeletionForm {
     byId("delete-button").disabled = reason !== "";
   }
 
-  confirm(name) {
+  async confirm(name) {
+    const { streams = [], error: listError } = await new StreamDirectory().fetch();
+    if (!byId("delete-button").checkVisibility() || this.name !== name) return;
     const text = ["All its rows and tables are deleted, and its clients are disconnected. This cannot be undone."];
+    const views = dependentViews(name, streams);
+    if (views.length) text.push(`These views depend on it and are deleted too: ${views.join(", ")}.`);
+    const isListPartial = listError || (session.access.policy && !session.canOnAllStreams("control.read"));
+    if (isListPartial) text.push("Any view that depends on it is deleted, even one that cannot be listed here.");
     confirmDialog.open({ title: `Delete ${displayName(name)}?`, text, button: "Delete stream", danger: true, typed: displayName(name), run: async () => {
       const { result, error } = await runAdmin("delete", { stream: name });
       if (error) return error;
-      showToast(withWarnings(`Deleted ${displayName(name)}.`, result));
-      samples.latest?.byName.delete(name);
+      const deleted = [name, ...result.views ?? []];
+      showToast(withWarnings(`Deleted ${deleted.map(displayName).join(", ")}.`, result));
+      for (const each of deleted) samples.latest?.byName.delete(each);
       if (location.hash === streamHref(name, "settings")) location.replace("#/streams");
     } });
   }

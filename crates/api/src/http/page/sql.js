@@ -48,6 +48,7 @@ class SqlPage {
     byId("sql-example").addEventListener("change", ({ target }) => target.value && this.runExample(target.value));
     byId("sql-tables-reload").addEventListener("click", () => this.loadTables());
     byId("sql-copy-link").addEventListener("click", () => this.copyLink());
+    byId("sql-create-view").addEventListener("click", () => location.assign(`#/create-view?${new URLSearchParams({ q: this.typedSql })}`));
     for (const button of this.node.querySelectorAll("[data-format]")) {
       button.addEventListener("click", () => this.download.start({ sql: this.typedSql, format: button.dataset.format }));
     }

@@ -30,7 +30,8 @@ async function describeWithoutAdminApi(name, detailed) {
   if (response.body?.error?.code === "stream_not_durable") return { info: { name, state: "live_only", end_offset: null } };
   if (response.status !== 200) return response.status === 404 ? { missing: true } : { error: errorText(response) };
   const { id, state, endOffset, schema, validator } = response.body;
-  const info = { name, state, stream_id: id, end_offset: endOffset, schema, validator, orderedSchema: parseOrdered(response.text).schema ?? null };
+  const view = viewFromBatchApi(response.body.view);
+  const info = { name, state, stream_id: id, end_offset: endOffset, schema, validator, view, orderedSchema: parseOrdered(response.text).schema ?? null };
   const retention = detailed ? await session.request("GET", `${streamApiPath(name)}/retention`) : {};
   if (retention.status !== 200) return { info };
   const { maxAgeS, maxBytes = null, firstOffset, pendingFloor } = retention.body;
@@ -115,12 +116,13 @@ class StreamDetails {
 }
 
 class StreamPage {
-  constructor() {
+  constructor(viewDependencies) {
     Object.assign(this, { node: byId("view-stream"), section: "streams", name: null, tab: null, info: null, example: null });
     const endOffsetOf = () => this.info?.end_offset ?? null;
     this.poller = new Poller(STREAM_POLL_MS, (isCurrent) => this.load(isCurrent));
     const reload = () => this.name === null || this.poller.start();
     this.details = new StreamDetails();
+    this.definition = new ViewPanel(viewDependencies, reload);
     this.tail = new TailPanel(endOffsetOf, (text) => this.example?.offer(text) && this.showPublishForm());
     this.tail.onGreeting = (greeting) => {
       this.info.end_offset = greeting.end_offset ?? null;
@@ -203,7 +205,8 @@ class StreamPage {
     this.showTags();
     if (info === null) return;
     const sampled = samples.latest?.byName.get(name), columns = info.schema?.properties ?? null;
-    if (tab === "details") this.details.render(info, sampled);
+    for (const section of this.node.querySelectorAll("[data-refused-by-views]")) section.hidden = Boolean(info.view);
+    if (tab === "details") { this.details.render(info, sampled); this.definition.show(info); }
     if (tab === "tail" && this.tail.name === null) { this.tail.show(name, columns); this.showPublishForm(); }
     if (tab === "history") { this.history.show(name, info.state); this.history.checkForNewRows(); }
     if (tab === "connections") this.connections.show(name);
@@ -214,8 +217,9 @@ class StreamPage {
   }
 
   showTags() {
-    const { state, exactly_once, declared_in } = this.info ?? {};
-    const tags = [[state && stateText(state), STATE_TONES[state]], [exactly_once && "exactly once"], [DECLARATION_SOURCES[declared_in]]].filter(([text]) => text);
+    const { state, exactly_once, declared_in, view } = this.info ?? {};
+    const tags = [[state && stateText(state), STATE_TONES[state]], viewTag(view), [exactly_once && "exactly once"], [DECLARATION_SOURCES[declared_in]]]
+      .filter(([text]) => text);
     if (byId("stream-tags").textContent === tags.map(([text]) => text).join("")) return;
     byId("stream-tags").replaceChildren(...tags.map(([text, tone]) => el("span", { class: "tag", "data-tone": tone, text })));
   }

@@ -8,9 +8,10 @@ const stateText = (state) => state.replaceAll("_", " ");
 const sampledState = (stream) => (stream.durable ? "active" : "live_only");
 
 /** Completes the sentence "The stream …" for a stream in a state that needs attention. Returns "" for the others. */
-function describeProblem({ state, error }) {
+function describeProblem({ state, error, view }) {
   if (state === "fenced") return "refuses publishers, because this broker does not own it or cannot confirm that it does";
-  return state === "failed" ? `is out of service: ${error ?? "see the broker's log output"}` : "";
+  if (state === "failed") return `is out of service: ${error ?? "see the broker's log output"}`;
+  return view?.state === "failed" ? "is a view that has failed, and gets no new rows" : "";
 }
 
 /** Formats the age of a sampled stream's last row. Only for a durable stream is it known that it never had a row. */
@@ -36,13 +37,13 @@ class StreamDirectory {
     if (!session.adminDenialReason("control.read")) {
       const response = await readAdmin("streams", {});
       if (response.status !== 200) return { error: errorText(response) };
-      return { streams: response.body.streams.map(({ name, state, error, end_offset }) => ({ name, state, error, end_offset })) };
+      return { streams: response.body.streams.map(({ name, state, error, end_offset, view }) => ({ name, state, error, end_offset, view })) };
     }
     const streams = [];
     for (let after = ""; session.can("data.read"); ) {
       const response = await session.request("GET", `${STREAMS_PATH}?limit=1000${after}`);
       if (response.status !== 200) return { error: errorText(response) };
-      streams.push(...response.body.streams.map(({ name, state, endOffset }) => ({ name, state, end_offset: endOffset })));
+      streams.push(...response.body.streams.map(({ name, state, endOffset, view }) => ({ name, state, end_offset: endOffset, view: viewFromBatchApi(view) })));
       if (response.body.next === null) break;
       after = `&after=${encodeURIComponent(response.body.next)}`;
     }
@@ -65,7 +66,10 @@ class StreamDirectory {
 
 /** Columns of stream tables. `wide` ones are hidden on phones, and `minor` ones on tablets too. */
 const STREAM_COLUMNS = {
-  name: { title: "Stream", class: "wrap", make: streamLink },
+  name: { title: "Stream", class: "wrap", make: streamLink, fill: (cell, { view }) => {
+    if (view) setStatus(cell.children[1] ?? cell.appendChild(el("span", { class: "tag" })), ...viewTag(view));
+    else cell.children[1]?.remove();
+  } },
   state: { title: "State", make: () => el("span", { class: "tag" }), fill: (cell, { state, error }) => {
     setStatus(cell.firstChild, stateText(state), STATE_TONES[state]);
     setAttribute(cell.firstChild, "title", error);
