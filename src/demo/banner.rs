@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::options::DemoOptions;
 use super::root::DemoDataRoot;
-use super::streams::{HOST, QUOTES, TRADES, table as table_of};
+use super::streams::{BARS, HOST, QUOTES, TOP_OF_BOOK, TRADES, table as table_of};
 use crate::shell::shell_word;
 
 /// The example query. It has no characters that are special inside a shell's double quotes.
@@ -49,6 +49,14 @@ pub(crate) fn banner(
         )
     });
     let psql = psql.unwrap_or_default();
+    let views = if cfg!(feature = "sql") {
+        format!(
+            "Views     {BARS}: one-second bars of the trades\n            \
+             {TOP_OF_BOOK}: the best bid and offer over all venues\n  "
+        )
+    } else {
+        String::new()
+    };
     let program = program();
     let root_word = shell_word(&root.path().display().to_string());
     let mut text = String::new();
@@ -58,9 +66,9 @@ pub(crate) fn banner(
          Console   http://{at}/\n  \
          Prices    http://{at}/#/sql?stream={TRADES}&refresh\n  \
          Streams   {TRADES}: a simulated market, about {rate} rows/s\n            \
-         {QUOTES}: its bid and ask before each trade\n            \
+         {QUOTES}: the bid and ask of each venue\n            \
          {HOST}: this machine, 4 rows/s\n  \
-         Data      {} ({kept})\n\n  \
+         {views}Data      {} ({kept})\n\n  \
          Minute bars up to the last acknowledged trade:\n\n\
          {program} query --root {root_word} \"{MINUTE_BARS}\"\n\n  \
          {psql}Subscribe to the trades from the beginning:\n\n\

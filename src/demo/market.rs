@@ -6,6 +6,7 @@
 mod arrivals;
 mod instruments;
 mod price;
+mod quotes;
 mod random;
 
 use std::fmt::Write as _;
@@ -13,6 +14,7 @@ use std::fmt::Write as _;
 use self::arrivals::TradeArrivalProcess;
 use self::instruments::{INSTRUMENTS, TradedInstrument, VENUES};
 use self::price::SimulatedPrice;
+pub(crate) use self::quotes::DemoQuotes;
 use self::random::MarketSimulationRng;
 use super::publisher::DemoRowGenerator;
 
@@ -22,8 +24,6 @@ const SIGN_PERSISTENCE: f64 = 0.72;
 const SIZE_TAIL: f64 = 1.6;
 /// Largest trade size, as a multiple of the median.
 const MAX_SIZE_MEDIANS: f64 = 5_000.0;
-/// Time from a quote to the trade against it.
-const QUOTE_LEAD_US: i64 = 20;
 
 /// One trade of the simulated market.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -167,25 +167,6 @@ impl DemoRowGenerator for DemoMarketSimulator {
     fn skip_to(&mut self, now_us: i64) {
         let late_us = now_us.saturating_sub(self.next_at_us()).max(0);
         self.start_us = self.start_us.saturating_add(late_us);
-    }
-}
-
-/// The quotes of a market. With the same seed and start as the trades, each precedes its trade.
-pub(crate) struct DemoQuotes(pub(crate) DemoMarketSimulator);
-
-impl DemoRowGenerator for DemoQuotes {
-    fn due_us(&self) -> i64 {
-        self.0.due_us() - QUOTE_LEAD_US
-    }
-
-    fn write_row(&mut self, out: &mut String) {
-        let time = rfc3339(self.due_us());
-        let SimulatedTrade { symbol, quote: (bid, ask), .. } = self.0.next_trade();
-        let _ = write!(out, r#"{{"time":"{time}","symbol":"{symbol}","bid":"{bid:.5}","ask":"{ask:.5}"}}"#);
-    }
-
-    fn skip_to(&mut self, now_us: i64) {
-        self.0.skip_to(now_us);
     }
 }
 

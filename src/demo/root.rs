@@ -10,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 const MAX_TRIES: u32 = 16;
 
 /// Marker file that identifies a data root created by a demo with the current schemas. It is not a valid stream name.
-const MARKER_FILE: &str = ".demo-2";
+const MARKER_FILE: &str = ".demo-3";
 
 /// The demo's data root. A temporary one is removed recursively on drop.
 pub(crate) struct DemoDataRoot {

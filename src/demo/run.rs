@@ -93,7 +93,7 @@ fn start_publishers(options: &DemoOptions, serving: &DemoBrokerHandle) -> Result
     let seed = options.seed.unwrap_or_else(|| fastrand::u64(..));
     let start_us = clock.now_us();
     let market = || DemoMarketSimulator::new(seed, start_us, options.rate_rows_per_s);
-    serving.runtime.spawn(publish(address(QUOTES)?, DemoQuotes(market()), clock));
+    serving.runtime.spawn(publish(address(QUOTES)?, DemoQuotes::new(market()), clock));
     serving.runtime.spawn(publish(address(TRADES)?, market(), clock));
     serving.runtime.spawn(publish(address(HOST)?, HostMetricsGenerator::new(clock.now_us()), clock));
     Ok(())

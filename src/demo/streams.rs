@@ -1,10 +1,10 @@
-//! Schemas and broker configuration of the demo's streams.
+//! Schemas and broker configuration of the demo's streams and views.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use streamcast_config::{BrokerConfig, SlowSubscriberPolicy, StreamConfig, TableMaintenanceConfig};
+use streamcast_config::{BrokerConfig, SlowSubscriberPolicy, StreamConfig, TableMaintenanceConfig, ViewConfig};
 
 use super::options::DemoOptions;
 
@@ -14,6 +14,23 @@ pub(crate) const TRADES: &str = "trades";
 pub(crate) const QUOTES: &str = "quotes";
 /// Name of the stream of this machine's telemetry.
 pub(crate) const HOST: &str = "host";
+/// Name of the view of one-second bars.
+pub(crate) const BARS: &str = "bars_1s";
+/// Name of the view of each symbol's best bid and offer.
+pub(crate) const TOP_OF_BOOK: &str = "top_of_book";
+
+const BARS_SQL: &str = "\
+SELECT date_bin('1 second', time) AS time, symbol,
+       first(price, time) AS open, max(price) AS high, min(price) AS low,
+       last(price, time) AS close, sum(amount) AS volume
+FROM trades
+GROUP BY 1, 2";
+
+const TOP_OF_BOOK_SQL: &str = "\
+SELECT symbol, max(bid) AS bid, min(ask) AS ask
+FROM (SELECT symbol, venue, last(bid, time) AS bid, last(ask, time) AS ask
+      FROM quotes GROUP BY symbol, venue)
+GROUP BY symbol";
 
 const PRICE_FORMAT: &str = "decimal(12,5)";
 
@@ -47,7 +64,16 @@ pub(crate) fn config(options: &DemoOptions, root: PathBuf) -> BrokerConfig {
             stream(QUOTES, quotes_schema(), true).with_key(&["symbol"]),
             stream(HOST, host_schema(), false),
         ],
+        views: views(),
         ..BrokerConfig::default()
+    }
+}
+
+fn views() -> Vec<ViewConfig> {
+    if cfg!(feature = "sql") {
+        vec![ViewConfig::new(BARS, BARS_SQL), ViewConfig::new(TOP_OF_BOOK, TOP_OF_BOOK_SQL)]
+    } else {
+        Vec::new()
     }
 }
 
@@ -83,10 +109,11 @@ fn quotes_schema() -> Value {
         "properties": {
             "time": {"type": "string", "format": "date-time"},
             "symbol": {"type": "string"},
+            "venue": {"type": "string"},
             "bid": {"type": "string", "format": PRICE_FORMAT},
             "ask": {"type": "string", "format": PRICE_FORMAT},
         },
-        "required": ["time", "symbol", "bid", "ask"],
+        "required": ["time", "symbol", "venue", "bid", "ask"],
     })
 }
 

@@ -20,9 +20,10 @@ ADDRESS = os.environ.get("CONSOLE_ADDRESS")
 TAIL = "/streams/trades/tail"
 #: Every page, with text that it shows once it has loaded.
 PAGES = {
-    "/": "trades", "/streams": "3 streams", "/create": "3 columns", "/streams/trades": "file://", TAIL: "-USD",
+    "/": "trades", "/streams": "5 streams", "/create": "3 columns", "/streams/trades": "file://", TAIL: "-USD",
     "/streams/trades/history": "-USD", "/streams/trades/connections": "publisher", "/streams/trades/snippets": "wscat",
-    "/streams/trades/settings": "Remove it there first", "/sql": "quotes", "/connections": "publisher",
+    "/streams/trades/settings": "Remove it there first", "/streams/bars_1s": "date_bin", "/create-view": "Lateness",
+    "/sql": "quotes", "/connections": "publisher",
     "/access": "Authentication is disabled",
 }
 
@@ -50,12 +51,12 @@ class Console(Page):
 
     def test_streams_are_listed_with_their_rates(self):
         with self.page() as page:
-            either = re.compile("^(trades|quotes)$")
-            expect(page.locator("#busiest-table a")).to_have_text([either, either, "host"])
+            expect(page.locator("#busiest-table a")).to_have_count(5)
+            expect(page.locator("#busiest-table a").first).to_have_text(re.compile("^(trades|quotes)$"))
             expect(page.locator("#shards-table tbody tr").first).to_be_visible()
             expect(page.locator("#drops-table")).to_contain_text("too slow (4429)")
             page.get_by_role("link", name="All streams").click()
-            expect(page.locator("#streams-table a")).to_have_text(["host", "quotes", "trades"])
+            expect(page.locator("#streams-table a")).to_have_text(["bars_1s", "host", "quotes", "top_of_book", "trades"])
             trades = page.locator("#streams-table tr", has_text="trades")
             for column in ("Rows/s", "Next offset", "Publishers"):
                 expect(trades.locator(f'[data-label="{column}"]')).to_have_text(re.compile("^[1-9]"))

@@ -3,6 +3,8 @@
 import json
 import re
 import subprocess
+import time
+from datetime import datetime
 from pathlib import Path
 
 from playwright.sync_api import expect
@@ -11,12 +13,15 @@ from console.browser import WAIT_MS, Page
 from console.demo import Demo
 from support.settings import BINARY, REPOSITORY
 
-COUNTERS = "['count', 'offset'].map((id) => Number(document.getElementById(id).textContent))"
+BOARD = (REPOSITORY / "examples/price_board.html").as_uri()
+#: The seconds of the closed candles of the first symbol, BTC-USD.
+CLOSED = """[...document.querySelectorAll("article:first-child path:not(.forming)")].map((candle) => Number(candle.dataset.second))"""
 
 
-def read_trades(demo: Demo, query: str, count: int) -> list:
-    command = [BINARY, "subscribe", f"ws://{demo.address}/trades?{query}", "--limit", str(count)]
-    return [json.loads(line) for line in subprocess.run(command, check=True, capture_output=True, timeout=60).stdout.splitlines()]
+def bar_seconds(demo: Demo, query: str, count: int) -> list[float]:
+    command = [BINARY, "subscribe", f"ws://{demo.address}/bars_1s?{query}", "--where", '{"symbol":"BTC-USD"}', "--rows", "--limit", str(count)]
+    lines = subprocess.run(command, check=True, capture_output=True, timeout=60).stdout.splitlines()
+    return [datetime.fromisoformat(json.loads(line)["time"]).timestamp() for line in lines]
 
 
 class PriceBoard(Page):
@@ -38,13 +43,13 @@ class PriceBoard(Page):
         page = self.browser.new_page()
         self.addCleanup(page.close)
         page.set_default_timeout(WAIT_MS)
-        page.goto(f"{(REPOSITORY / 'examples/price_board.html').as_uri()}?url=ws://{demo.address}/trades")
+        page.goto(f"{BOARD}?url=ws://{demo.address}/")
         expect(page.locator("#status")).to_have_text(f"cannot reach {demo.address}, retrying")
         for _ in range(2):
-            count = page.evaluate(COUNTERS)[0]
+            started = time.time()
             demo.start()
             expect(page.locator("#status")).to_have_text("live")
-            page.wait_for_function(f"{COUNTERS}[0] > {count + 50}")
+            page.wait_for_function(f"{CLOSED}.some((second) => second > {started})")
             expect(page.locator("article")).to_have_count(8)
             demo.stop()
             expect(page.locator("#status")).to_contain_text("reconnecting")
@@ -65,39 +70,35 @@ class PriceBoard(Page):
             expect(prices).to_contain_text("BTC-USD")
             demo.stop()
 
-    def test_resumes_across_a_restart_without_a_gap(self):
+    def test_shows_the_views_and_resumes_across_a_restart(self):
         demo = Demo(BINARY)
         self.addCleanup(demo.folder.cleanup)
         demo.start()
         self.addCleanup(demo.kill)
         address = demo.address
-        page = self.browser.new_page(viewport={"width": 1200, "height": 560})
+        page = self.browser.new_page(viewport={"width": 1200, "height": 700})
+        self.addCleanup(page.close)
         page.set_default_timeout(WAIT_MS)
-        page.goto(f"{(REPOSITORY / 'examples/price_board.html').as_uri()}?url=ws://{address}/trades")
+        page.goto(f"{BOARD}?url=ws://{address}/")
         expect(page.locator("article")).to_have_count(8)
-        page.wait_for_function(f"{COUNTERS}[0] > 0")
-        count, offset = page.evaluate(COUNTERS)
-        skipped_at_start = offset - count
+        expect(page.locator("path.forming").first).to_be_attached()
+        page.wait_for_function(f"{CLOSED}.length > 0")
+        expect(page.locator("article").first.locator(".book")).to_have_text(re.compile(r"bid [\d,.]+ask [\d,.]+"))
+        bid, ask = (float(text.replace(",", "")) for text in page.locator("article").first.locator(".bid, .ask").all_text_contents())
+        self.assertLessEqual(bid, ask)
 
-        for stop in (demo.kill, demo.stop):
-            stop()
-            expect(page.locator("#status")).to_contain_text("reconnecting")
-            # Add trades on a port that the page does not know, so that only a replay can deliver them.
-            demo.address = None
-            demo.start()
-            target = page.evaluate(COUNTERS)[1] + 200
-            read_trades(demo, "last=1", 200)
-            demo.stop()
-            demo.address = address
-            demo.start()
-            page.wait_for_function(f"{COUNTERS}[1] > {target + 200}")
-            expect(page.locator("#status")).to_have_text("live")
-            # Offsets are consecutive, so a gap or a duplicate would change this difference.
-            count, offset = page.evaluate(COUNTERS)
-            self.assertEqual(offset - count, skipped_at_start)
+        demo.kill()
+        expect(page.locator("#status")).to_contain_text("reconnecting")
+        # Close bars on a port that the page does not know, so that only a replay can deliver them.
+        demo.address = None
+        demo.start()
+        missed = bar_seconds(demo, "since=now", 1)[0]
+        demo.stop()
+        demo.address = address
+        demo.start()
+        page.wait_for_function(f"{CLOSED}.some((second) => second > {missed})")
+        expect(page.locator("#status")).to_have_text("live")
         self.screenshot(page, "price-board")
-
-        offset, shown = page.evaluate(f"""[{COUNTERS}[1], [...document.querySelectorAll("article")].map((card) =>
-          [card.querySelector("h2").textContent, Number(card.querySelector(".price").textContent.replaceAll(",", ""))])]""")
-        frames = read_trades(demo, "offset=1", offset)
-        self.assertEqual(dict(shown), {row["symbol"]: float(row["price"]) for _, _, row in frames})
+        shown = page.evaluate(CLOSED)
+        stored = bar_seconds(demo, "offset=0&until=now", 1000)
+        self.assertEqual(shown, sorted({second for second in stored if shown[0] <= second <= shown[-1]}))

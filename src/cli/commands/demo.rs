@@ -23,7 +23,8 @@ const POSTGRES_PORT: u16 = 8432;
 
 /// Run a broker with sample data
 ///
-/// Serves `trades` and `quotes`, a simulated market, and `host`, this machine's telemetry.
+/// Serves `trades` and `quotes`, a simulated market, and `host`, this machine's telemetry. The views `bars_1s` and
+/// `top_of_book` follow the market.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["demo", "demo --rate 5000 --root demo-data"]))]
 pub(crate) struct DemoCommandArgs {
