@@ -31,6 +31,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A stream is out of service. The streams command and the log give the reason."
+      - alert: StreamcastViewFailed
+        expr: streamcast_view_failed == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The view {{ $labels.stream }} has stopped, and holds back the retention of its sources. The show command gives the reason."
       - alert: StreamcastTableFailing
         expr: streamcast_stream_table_failing == 1
         for: 10m

@@ -2,7 +2,9 @@
 
 import asyncio
 
+from openapi.batch_scenarios import VIEW
 from openapi.recording_broker import ONE_ROW, RecordingBroker, declaration
+from support.batch_api_client import in_thread
 
 FILLED = {"name": "a", "stream": "t", "id": "0" * 32}
 BODY = {"name": "a", "entries": [ONE_ROW], "where": {"id": 1}, "validator": None}
@@ -53,6 +55,7 @@ async def rate_limited_callers() -> None:
 async def callers_at_their_quota() -> None:
     async with RecordingBroker(**{f"quotas.{quota}": 1 for quota in ("streams", "waiting_readers", "idempotency_keys_per_hour")}) as broker:
         await broker.declare("a")
+        await in_thread(broker.tool, "create", "v", "--as", VIEW["view"]["sql"])
         await broker.wants(429, "quota_exceeded", "PUT", "/control/v1/streams/b", declaration(), headers={"If-None-Match": "*"})
         await broker.wants(429, "quota_exceeded", "POST", "/v1/streams", {"name": "b"})
         for key, answer in ("a", (200, None)), ("b", (200, None)), ("c", (429, "quota_exceeded")):
@@ -60,6 +63,7 @@ async def callers_at_their_quota() -> None:
         polls = [asyncio.create_task(broker.ask("GET", "/v1/streams/t/entries?after=head&wait=30")) for _ in range(2)]
         (refused,), (waiting,) = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
         assert refused.result().code == "quota_exceeded"
+        await broker.wants(429, "quota_exceeded", "GET", "/v1/streams/v/forming")
         waiting.cancel()
 
 

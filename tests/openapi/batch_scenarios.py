@@ -19,8 +19,9 @@ CALLS = [
     ("GET", S + "/{}", None), ("PATCH", S + "/{}", {"validator": None}), ("DELETE", S + "/{}", None),
     ("POST", S + "/{}/entries", {"entries": [ONE_ROW]}), ("GET", S + "/{}/entries", None),
     ("POST", S + "/{}/erasures", {"where": {"id": 1}}), ("GET", S + "/{}/erasures", None),
-    ("GET", S + "/{}/retention", None), ("PUT", S + "/{}/retention", {"maxAgeS": None}),
+    ("GET", S + "/{}/retention", None), ("PUT", S + "/{}/retention", {"maxAgeS": None}), ("GET", S + "/{}/forming", None),
 ]
+VIEW = {"name": "v", "view": {"sql": "SELECT date_bin('1 hour', streamcast_ts) AS time, max(id) AS id FROM t GROUP BY 1"}}
 
 
 async def invalid_requests() -> None:
@@ -111,6 +112,19 @@ async def assert_gzip_rejected(broker: RecordingBroker, method: str, target: str
     """Asserts that a body with `Content-Encoding: gzip` is rejected with 415."""
     answer = await broker.wants(415, "identity_encoding_required", method, target, body, headers={"Content-Encoding": "gzip"})
     assert answer.headers["accept-encoding"] == "identity" and "Content-Encoding" in answer.json["error"]["message"], answer.body
+
+
+async def views() -> None:
+    async with RecordingBroker() as broker:
+        await broker.wants(400, "invalid_view", "POST", S, {"name": "v", "view": {"sql": "SELECT * FROM t LIMIT 1"}})
+        await broker.wants(201, None, "POST", S, VIEW)
+        await broker.wants(200, None, "GET", f"{S}/v")
+        await broker.wants(200, None, "GET", f"{S}/v/forming")
+        await broker.wants(400, "invalid_where", "GET", f"{S}/v/forming?where=%7B")
+        await broker.wants(409, "no_windows", "GET", f"{S}/t/forming")
+        await broker.wants(409, "stream_is_view", "PATCH", f"{S}/v", {"validator": "true"})
+        await broker.wants(409, "stream_is_view", "POST", f"{S}/v/entries", {"entries": [{"id": 1}]})
+        await broker.wants(409, "stream_is_view", "POST", f"{S}/v/erasures", {"where": {"id": 1}})
 
 
 async def taken_over() -> None:
@@ -220,10 +234,12 @@ async def overload() -> None:
         for one in held:
             one.close()
     async with RecordingBroker(max_memory_bytes=64 << 20) as broker:
+        await broker.wants(201, None, "POST", S, VIEW)
         # Waiting readers hold their filters, until one no longer fits the budget.
         target = f"{S}/t/entries?after=head&wait=30&where=%7B%22id%22:[{','.join(map(str, range(4_000)))}]%7D"
         polls = [asyncio.create_task(broker.ask("GET", target)) for _ in range(40)]
         (refused, *_), _ = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
         assert refused.result().code == "too_many_requests"
+        await broker.wants(429, "too_many_requests", "GET", f"{S}/v/forming?{target.rpartition('&')[2]}")
         for poll in polls:
             poll.cancel()

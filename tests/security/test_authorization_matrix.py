@@ -82,6 +82,8 @@ CALLS = [
     ApiCall("POST", "/v1/streams/{stream}/erasures", ("control.mutate", OURS), 200, {"where": {"id": 1}}),
     ApiCall("GET", "/v1/streams/{stream}/retention", ("data.read", OURS), 200),
     ApiCall("PUT", "/v1/streams/{stream}/retention", ("control.mutate", OURS), 200, {"maxAgeS": 86_400}),
+    # The stream is not a view. tests/views checks the grant for one that is.
+    ApiCall("GET", "/v1/streams/{stream}/forming", ("data.read", OURS), 409),
     QUERY,
     QUERY._replace(method="GET", head=False),
     # Must be the last call on a created stream.

@@ -253,6 +253,7 @@ fn example_comments_show_the_defaults() {
     assert_eq!(streams[1].published.take().as_deref(), Some("s3://bucket/prefix"));
     let retention = std::mem::take(&mut streams[1].retention);
     assert_eq!((retention.max_age_us, retention.max_bytes), (Some(Some(2_592_000_000_000)), Some(Some(20 << 30))));
+    assert_eq!(shown.views[0].lateness, Some(Duration::from_secs(1)));
     assert_eq!(shown.s3.path_style, Some(true));
     assert!(shown.s3.endpoint.is_some() && shown.s3.region.is_some() && shown.s3.profile.is_some());
     assert_eq!(shown.log, LoggingConfig { level: LogLevel::Info, json: Some(false) });
@@ -306,6 +307,7 @@ fn example_comments_show_the_defaults() {
             memory,
             registry: None,
             relays: Vec::new(),
+            views: Vec::new(),
             s3: S3AccessConfig::default(),
             ..shown
         },

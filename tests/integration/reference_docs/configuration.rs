@@ -13,7 +13,7 @@ The broker reads `streamcast.toml` from the working directory, or the file given
 Command-line options override it. Relative paths start at the file's directory.
 Keys that end in `_s` are seconds, and keys that end in `_bytes` are bytes.
 Both also take a string with a unit: `\"250ms\"`, `\"90s\"`, `\"45min\"`, `\"12h\"`, `\"30d\"`, `\"2w\"`, or `\"256MiB\"`, `\"20GB\"`.
-SIGHUP applies changes to the `[[stream]]` sections, and the broker reloads its policy, key and TLS files by itself.
+SIGHUP applies changes to the `[[stream]]` and `[[view]]` sections, and the broker reloads its policy, key and TLS files by itself.
 Other changes need a restart.
 
 `streamcast-uring --print-config` prints a commented file with every key.

@@ -273,7 +273,9 @@ impl ViewPlan {
     }
 
     fn too_large(&self) -> QueryError {
-        QueryError::ResourceLimit(format!("the state of the view exceeds {} bytes", self.max_state_bytes()))
+        let limit = self.max_state_bytes();
+        let basis = "a quarter of query.max_memory_bytes, and at most 1 GiB";
+        QueryError::ResourceLimit(format!("the state of the view exceeds {limit} bytes ({basis})"))
     }
 }
 

@@ -46,7 +46,7 @@ error_responses! {
     /// Error responses of setting a stream's retention.
     SetRetentionErrors: STREAM_ERRORS, BODY_ERRORS, &[(409, "history_is_guarded")];
     /// Error responses of reading the forming rows of a view.
-    FormingErrors: STREAM_ERRORS, &[(400, "invalid_where"), (409, "no_windows")];
+    FormingErrors: STREAM_ERRORS, &[(400, "invalid_where"), (409, "no_windows"), (429, "too_many_requests"), QUOTA_ERROR];
     /// Error responses of listing streams.
     ListStreamsErrors: &[(400, "invalid_request")];
     /// Error responses of creating a stream.
