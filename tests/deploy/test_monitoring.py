@@ -20,6 +20,7 @@ SCENARIOS = {
     "CommitsFailing": {"streamcast_failed_commits_total": ("3+0", "3+1")},
     "CommitsStalled": {"streamcast_queued_bytes": ("9+0", "9+0"), "streamcast_commits_total": ("5+1", "5+0")},
     "StreamOutOfService": {"streamcast_failed_streams": ("0+0", "2+0")},
+    "ViewFailed": {"streamcast_view_failed": ("0+0", "1+0")},
     "TableFailing": {"streamcast_stream_table_failing": ("0+0", "1+0")},
     "TableBehind": {"streamcast_stream_unpublished_seconds": ("60+0", "60+60")},
     "SlowSubscribersDropped": {'streamcast_connections_closed_total{cause="too_slow"}': ("1+0", "1+1")},

@@ -118,13 +118,14 @@ async def views() -> None:
     async with RecordingBroker() as broker:
         await broker.wants(400, "invalid_view", "POST", S, {"name": "v", "view": {"sql": "SELECT * FROM t LIMIT 1"}})
         await broker.wants(201, None, "POST", S, VIEW)
+        await broker.wants(201, None, "POST", S, {"name": "latest", "view": {"sql": "SELECT max(id) AS id FROM t"}})
         await broker.wants(200, None, "GET", f"{S}/v")
         await broker.wants(200, None, "GET", f"{S}/v/forming")
         await broker.wants(400, "invalid_where", "GET", f"{S}/v/forming?where=%7B")
         await broker.wants(409, "no_windows", "GET", f"{S}/t/forming")
         await broker.wants(409, "stream_is_view", "PATCH", f"{S}/v", {"validator": "true"})
         await broker.wants(409, "stream_is_view", "POST", f"{S}/v/entries", {"entries": [{"id": 1}]})
-        await broker.wants(409, "stream_is_view", "POST", f"{S}/v/erasures", {"where": {"id": 1}})
+        await broker.wants(409, "stream_is_view", "POST", f"{S}/latest/erasures", {"where": {"id": 1}})
 
 
 async def taken_over() -> None:

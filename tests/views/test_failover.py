@@ -21,7 +21,6 @@ class FailoverTests(FollowerCase):
         market = Market(api, lambda *args: nodes[0].tool(*args), nodes[0].home, seed())
 
         def fail_over() -> None:
-            # The next leader is alternately a follower and a machine that has only the bucket.
             nodes[0].lose_machine()
             nodes.reverse()
             until(lambda: status(nodes[0])["role"] == "leader", 120)

@@ -2,22 +2,13 @@
 
 import json
 import signal
-import time
 
 import pytest
 
 from support.stored import files_containing, read_files
-from views.view_api import BARS, COLUMNS, ViewBroker, poll, trade
+from views.view_api import BARS, COLUMNS, IDS, TOTALS, ViewBroker, poll, trade
 
-IDS = "SELECT id, symbol FROM trades"
-TOTALS = "SELECT symbol, sum(size) AS volume FROM trades GROUP BY 1"
 RUNNING = "SELECT id, sum(size) OVER (ORDER BY litelink_offset) AS volume FROM trades"
-
-
-@pytest.fixture
-def broker():
-    with ViewBroker() as broker:
-        yield broker
 
 
 def test_a_query_that_cannot_be_maintained_is_refused_with_the_reason(broker):
@@ -39,6 +30,25 @@ def test_a_query_that_cannot_be_maintained_is_refused_with_the_reason(broker):
         answer = broker.try_view("v", sql)
         assert answer.code == (400, "invalid_view") and reason in answer.json["error"]["message"], (sql, answer.body)
     assert broker.request("GET", "/v1/streams/v").status == 404
+
+
+def test_a_query_cannot_follow_the_order_of_revised_windows(broker):
+    broker.create_view("bars", BARS)
+    broker.create_view("closes", "SELECT time, close FROM bars")
+    for sql in [
+        "SELECT time, lag(close) OVER (ORDER BY litelink_offset) AS previous FROM closes",
+        "SELECT date_bin('1 minute', time) AS time, first(open) AS open FROM bars GROUP BY 1",
+        "SELECT symbol, last(close) AS close FROM bars GROUP BY 1",
+    ]:
+        assert b"last(x, time)" in broker.try_view("v", sql).body, sql
+    broker.create_view("v", "SELECT symbol, last(close, time) AS close FROM bars GROUP BY 1")
+
+
+def test_a_number_that_is_not_finite_is_null(broker):
+    broker.create_view("v", "SELECT price / size AS ratio, CAST('NaN' AS DOUBLE) AS nan FROM trades")
+    broker.add("trades", trade(1, 0, size=0), trade(2, 0))
+    broker.settled("v")
+    assert broker.result("v").to_pydict() == {"ratio": [None, 2.0], "nan": [None, None]}
 
 
 def test_nothing_else_changes_a_view(broker):
@@ -74,22 +84,6 @@ def test_a_failing_row_stops_its_view_until_it_is_erased(broker, sql):
     assert broker.column("v", "id") == [number for number in range(1, 102) if number != 70]
 
 
-def test_a_paused_view_holds_back_retention_across_a_restart(broker):
-    broker.create_view("v", IDS)
-    broker.output("pause", "v")
-    broker.add("trades", trade(1, 0), trade(2, 1))
-    broker.output("retain", "trades", "--max-age", "1s", "--yes")
-    broker.stop()
-    broker.start()
-    time.sleep(4)
-    view = poll(lambda: broker.status("v"), lambda view: view["positions"])
-    assert (view["state"], view["lagRows"], broker.entries("v")) == ("paused", 2, {})
-    broker.output("resume", "v")
-    assert broker.column("v", "id") == [1, 2]
-    poll(lambda: broker.rows("SELECT count(*) FROM trades"), lambda rows: rows == [[0]])
-    assert broker.column("v", "id") == [1, 2]
-
-
 def test_rebuild_replaces_the_rows_and_reaches_a_chained_view(broker):
     broker.create_view("v", IDS)
     broker.create_view("counts", "SELECT symbol, count(*) AS trades FROM v GROUP BY 1")
@@ -123,16 +117,7 @@ def test_deleting_a_source_deletes_its_views_and_their_rows(broker):
     broker.output("delete", "trades", "--yes")
     assert [stream["name"] for stream in broker.succeed("GET", "/v1/streams").json["streams"]] == ["t"]
     poll(lambda: files_containing(b"CONFIDENTIAL", read_files(broker.root)), lambda files: not files)
-
-
-def test_an_erased_value_leaves_every_file_of_its_views(broker):
-    for name, sql in [("v", IDS), ("totals", TOTALS), ("bars", BARS)]:
-        broker.create_view(name, sql)
-    broker.add("trades", trade(1, 0, "CONFIDENTIAL"), trade(2, 0))
-    assert broker.column("totals", "volume") == broker.column("bars", "volume") == [1, 1]
-    broker.remove("trades", id=1)
-    assert broker.column("totals", "symbol") == broker.column("bars", "symbol") == broker.column("v", "symbol") == ["A"]
-    poll(lambda: files_containing(b"CONFIDENTIAL", read_files(broker.root)), lambda files: not files)
+    poll(lambda: [name for name in ("trades", "v", "counts") if (broker.root / name).exists()], lambda left: not left)
 
 
 def test_configured_views_are_created_at_start_and_on_reload():
@@ -146,6 +131,7 @@ def test_configured_views_are_created_at_start_and_on_reload():
         broker.process.send_signal(signal.SIGHUP)
         poll(lambda: broker.request("GET", "/v1/streams/halves").status, lambda status: status == 200)
         assert broker.column("halves", "id") == [0, 1, 2]
+        assert broker.request("DELETE", "/v1/streams/even").code == (409, "stream_is_configured")
         broker.stop()
         broker.config.write_text(broker.config.read_text().replace("% 2", "% 3"))
         with pytest.raises(AssertionError, match="view_differs"):

@@ -5,19 +5,11 @@ import json
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
-import pytest
-
 from support.broker import TIMEOUT_S
 from support.lake_broker import offsets_of
-from views.view_api import BARS, START, Subscriber, ViewBroker, poll, trade
+from views.view_api import BARS, START, Subscriber, poll, trade
 
 HOURS = "SELECT date_bin('1 hour', time) AS time, symbol, sum(size) AS volume FROM trades GROUP BY 1, 2"
-
-
-@pytest.fixture
-def broker():
-    with ViewBroker() as broker:
-        yield broker
 
 
 def test_event_time_closes_a_window_after_the_lateness(broker):
@@ -36,6 +28,18 @@ def test_silence_closes_the_last_bar_of_a_live_market(broker):
     subscriber = Subscriber(broker, "bars")
     broker.add("trades", trade(1, 0, size=7, start=datetime.now(UTC)))
     assert [row["volume"] for _, row in subscriber.finish(1)] == [7]
+
+
+def test_rows_that_the_view_ignores_keep_no_bar_open(broker):
+    broker.create_view("bars", BARS.replace("GROUP BY", "WHERE symbol = 'A' GROUP BY"))
+    now = datetime.now(UTC)
+    broker.add("trades", trade(1, 0, start=now))
+
+    def publish_and_read() -> dict:
+        broker.add("trades", trade(2, 0, "B", start=datetime.now(UTC)), trade(3, 0, "A"))
+        return broker.entries("bars")
+
+    poll(publish_and_read, lambda bars: "1.00" in [bar["open"] for bar in bars.values()])
 
 
 def test_a_late_row_replaces_its_bar_for_subscribers_sql_and_the_table(broker):
@@ -79,19 +83,6 @@ def test_forming_rows_are_sent_on_request_and_not_stored(broker):
         broker.add("trades", trade(3, 1, "A", 2))
         assert [row["volume"] for row in next(events)] == [3]
     assert broker.entries("hours") == {}
-
-
-def test_bars_outlive_their_ticks_and_ignore_a_row_that_is_too_late(broker):
-    broker.create_view("bars", BARS, latenessS=0)
-    broker.add("trades", *(trade(second, second) for second in range(5)))
-    broker.settled("bars")
-    broker.output("retain", "trades", "--max-age", "1s", "--yes")
-    poll(lambda: broker.rows("SELECT count(*) FROM trades"), lambda rows: rows == [[0]])
-    broker.kill()
-    broker.start()
-    broker.add("trades", trade(9, 2, size=50))
-    assert broker.column("bars", "volume") == [1] * 5
-    assert broker.status("bars")["ignoredRows"] == 1
 
 
 def test_since_skips_earlier_rows(broker):

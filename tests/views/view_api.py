@@ -22,6 +22,8 @@ COLUMNS = {
     "trades": TICK | {"price": PRICE, "size": {"type": "integer"}},
     "quotes": TICK | {"venue": {"type": "string"}, "bid": PRICE, "ask": PRICE},
 }
+IDS = "SELECT id, symbol FROM trades"
+TOTALS = "SELECT symbol, sum(size) AS volume FROM trades GROUP BY 1"
 BARS = """SELECT date_bin('1 second', time) AS time, symbol, first(price) AS open, max(price) AS high, min(price) AS low,
     last(price) AS close, sum(size) AS volume FROM trades GROUP BY 1, 2"""
 

@@ -180,6 +180,7 @@ fn every_key_is_parsed() {
         lake: TableMaintenanceConfig::default(),
         replication: None,
         relays: Vec::new(),
+        views: Vec::new(),
         streams: vec![first, second],
     };
     assert_eq!(config, expected);

@@ -94,7 +94,7 @@ pub use stream::name::{
     check_new_durable_name, is_internal_stream,
 };
 pub use stream::offsets::{AssignedOffset, CommitProof, DurableOffset, FIRST_OFFSET, OffsetAllocator};
-pub use stream::record::{DurableStreamSpec, JournalStreamMetadata};
+pub use stream::record::{DurableStreamSpec, JournalStreamMetadata, KEY_INDEX_FILE};
 pub use stream::replay::{
     LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest, resolve_replay,
 };

@@ -10,6 +10,7 @@ use streamcast_proto::RowBatch;
 use streamcast_query::{ResultRows, ResultStream};
 
 use crate::interruption::Result;
+use crate::ties::Ties;
 
 /// Memory of one unmatched row besides its text.
 const ENTRY_BYTES: usize = 112;
@@ -37,6 +38,8 @@ pub(crate) struct Comparison {
     /// The position of the last matched stored row, less that of its fresh equal.
     lead: i64,
     unmatched_fresh: usize,
+    /// Set if the order of rows with the same key and event time matters.
+    pub(crate) ties: Option<Ties>,
 }
 
 impl Comparison {
@@ -51,6 +54,7 @@ impl Comparison {
             fresh_count: 0,
             lead: 0,
             unmatched_fresh: 0,
+            ties: None,
         }
     }
 
@@ -69,6 +73,7 @@ impl Comparison {
 
     pub(crate) fn add_fresh(&mut self, row: &[u8]) {
         self.fresh_count += 1;
+        self.ties.iter_mut().for_each(|ties| ties.add_fresh(row, self.fresh_count));
         self.add(row, Unmatched { offset: None, number: self.fresh_count });
     }
 
@@ -107,7 +112,11 @@ impl Comparison {
         }
         self.bytes -= row.len() + ENTRY_BYTES;
         self.unmatched_fresh -= usize::from(is_stored);
-        self.lead = if is_stored { added.number - other.number } else { other.number - added.number };
+        let (stored, fresh) = if is_stored { (added, other) } else { (other, added) };
+        self.lead = stored.number - fresh.number;
+        if let Some((ties, offset)) = self.ties.as_mut().zip(stored.offset) {
+            ties.add_match(row, fresh.number, offset);
+        }
     }
 
     fn count_unmatched(&mut self, row: &[u8], is_stored: bool) {
@@ -128,6 +137,11 @@ impl Comparison {
             }
         }
         self.unmatched_fresh -= fresh.len();
+        let followers = self.ties.as_mut().map(Ties::take_followers).unwrap_or_default();
+        for (number, offset, row) in &followers {
+            erased.push(*offset);
+            fresh.push((*number, row));
+        }
         erased.sort_unstable();
         fresh.sort_unstable();
         let mut rows = RowBatch::default();

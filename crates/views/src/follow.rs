@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use streamcast_proto::{FIRST_OFFSET, RowBatch, ViewKind};
+use streamcast_proto::{RowBatch, ViewKind};
 use streamcast_query::{QueryError, ViewState, WindowBounds, WindowsSeen};
 use streamcast_sys::throttle;
 
@@ -103,6 +103,9 @@ impl Runner<'_> {
         if ends == self.progress.positions {
             return Ok(true);
         }
+        for (side, source) in self.sources.iter().enumerate() {
+            self.progress.expire(side, source.served.retention_floor.get());
+        }
         if let [left, right] = &self.sources[..] {
             let aligned = self.task.context.service.align_timestamps(vec![left.journal_id, right.journal_id]).await?;
             ends.iter_mut().zip(aligned).for_each(|(end, aligned)| *end = aligned);
@@ -151,7 +154,6 @@ impl Runner<'_> {
             }
         };
         drop(reader);
-        self.timers.note_rows();
         self.flush(state, output).await?;
         Ok(is_caught_up)
     }
@@ -201,9 +203,6 @@ impl Runner<'_> {
             };
             self.progress.begin_segment(saved, view_end);
             self.segment_began = Instant::now();
-            for (side, source) in self.sources.iter().enumerate() {
-                self.progress.expire(side, source.served.retention_floor.get());
-            }
             self.progress.thin((SAVED_BYTES / self.saved_bytes().max(1)).clamp(MIN_SEGMENTS, MAX_SEGMENTS));
         }
         if ends_segment || output.count() > 0 {
@@ -222,18 +221,6 @@ impl Runner<'_> {
             }
             error => error.into(),
         }
-    }
-
-    /// Replaces all rows of an aggregation without windows, if that is due. The old rows may derive from erased ones.
-    pub(crate) async fn refresh(&mut self, state: &mut ViewState) -> Result<()> {
-        if !self.progress.needs_refresh {
-            return Ok(());
-        }
-        let rows = state.take_changes(true)?;
-        self.check_row_sizes(&rows, 0)?;
-        self.progress.needs_refresh = false;
-        self.progress.discard = FIRST_OFFSET..self.progress.view_end;
-        self.append(rows).await
     }
 
     fn saved_bytes(&self) -> usize {

@@ -19,10 +19,12 @@ mod interruption;
 mod planner;
 mod progress;
 mod reader;
+mod refresh;
 mod repair;
 mod runner;
 mod service;
 mod task;
+mod ties;
 mod window_set;
 mod windows;
 

@@ -108,6 +108,8 @@ pub(crate) struct Progress {
     pub(crate) discard: Range<i64>,
     /// Whether an aggregation without windows must replace all its rows.
     pub(crate) needs_refresh: bool,
+    /// The offsets at which such an aggregation last appended the row of every key; `None` before the first time.
+    pub(crate) complete: Option<Range<i64>>,
     pub(crate) windows: WindowProgress,
 }
 
@@ -137,6 +139,7 @@ impl Progress {
             next_id: 1,
             discard: FIRST_OFFSET..view_end,
             needs_refresh: view.kind == ViewKind::Aggregates,
+            complete: None,
             windows: WindowProgress {
                 // The window of null times is always closed.
                 closed_until: i64::MIN + 1,
@@ -243,11 +246,12 @@ impl Progress {
             floors: passed.clone().map(|segment| segment.start[side]).collect(),
             verified_end: self.verified_ends[side],
         });
-        let own = tracks_output(definition.kind).then(|| RetentionStops {
-            stream_id: view_id.to_owned(),
-            floors: self.segments().map(|segment| segment.output_start).collect(),
-            verified_end: i64::MAX,
-        });
+        let own_floors = match tracks_output(definition.kind) {
+            true => Some(self.segments().map(|segment| segment.output_start).collect()),
+            false => self.complete.as_ref().map(|complete| vec![complete.start]),
+        };
+        let own =
+            own_floors.map(|floors| RetentionStops { stream_id: view_id.to_owned(), floors, verified_end: i64::MAX });
         sources.chain(own).collect()
     }
 

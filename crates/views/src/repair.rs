@@ -1,7 +1,7 @@
 //! Computes segments again: those that an erasure has changed, and those that rebuild the operators' state.
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use streamcast_proto::{RowBatch, ViewKind};
+use streamcast_proto::{RowBatch, ViewDefinition, ViewKind};
 use streamcast_query::{ResultRows, ViewState, WindowBounds};
 
 use crate::difference::Comparison;
@@ -9,6 +9,7 @@ use crate::holes::{Holes, restrict};
 use crate::interruption::Result;
 use crate::progress::{VIEW_RANGES, saves_state, tracks_output};
 use crate::runner::Runner;
+use crate::ties::Ties;
 
 /// A repair commits its differences once they have this size.
 const MAX_DIFFERENCE_BYTES: usize = 32 << 20;
@@ -46,6 +47,7 @@ impl Runner<'_> {
 
     /// Brings the results of the stale segments up to date, and replaces or drops `state` if it depends on them.
     pub(crate) async fn repair(&mut self, state: &mut Option<ViewState>) -> Result<()> {
+        let mut open_ties = None;
         while self.is_stale() {
             self.report();
             if self.definition.kind == ViewKind::Windows {
@@ -56,24 +58,31 @@ impl Runner<'_> {
                     segment.is_stale = false;
                 }
             } else {
-                self.repair_first_stale(state).await?;
+                open_ties = self.repair_first_stale(state, open_ties).await?;
             }
             self.commit_progress().await?;
         }
         Ok(())
     }
 
-    async fn repair_first_stale(&mut self, live: &mut Option<ViewState>) -> Result<()> {
+    /// Returns the ties that continue in the next segment, which is then stale. `ties` are those of the one before.
+    async fn repair_first_stale(&mut self, live: &mut Option<ViewState>, ties: Option<Ties>) -> Result<Option<Ties>> {
         let snapshots = self.snapshots().await?;
         let stale = self.progress.segments().zip(self.progress.offsets()).enumerate().find(|(_, (it, _))| it.is_stale);
         let Some((index, (segment, offsets))) = stale.map(|(index, (it, offsets))| (index, (it.clone(), offsets)))
         else {
-            return Ok(());
+            return Ok(None);
         };
         let (kind, is_last) = (self.definition.kind, index == self.progress.earlier.len());
         live.take_if(|_| is_last);
         let mut state = self.load_state(segment.state)?;
         let mut comparison = if tracks_output(kind) { self.stored_results(index).await? } else { None };
+        let ViewDefinition { key, time, .. } = &self.definition;
+        if let Some((comparison, time)) =
+            comparison.as_mut().zip(time.as_ref()).filter(|_| saves_state(kind) && !key.is_empty())
+        {
+            comparison.ties = ties.or_else(|| Some(Ties::new(key.clone(), time.clone())));
+        }
         let mut reader = self.read_stored(snapshots, &[offsets]).await?;
         let mut stamps = segment.stamps;
         while let Some(batch) = self.next_batch(&mut reader).await? {
@@ -104,8 +113,10 @@ impl Runner<'_> {
                 (next.state, next.is_stale) = (Some(saved), true);
             }
         }
+        let ties = comparison.and_then(|comparison| comparison.ties).filter(|ties| ties.is_open() && !is_last);
+        self.progress.segment(index + 1).is_stale |= ties.is_some();
         self.progress.segment(index).is_stale = false;
-        Ok(())
+        Ok(ties)
     }
 
     /// Starts a comparison with the stored results of a segment. Returns `None` if some of them have expired.

@@ -35,6 +35,7 @@ pub(crate) struct Runner<'a> {
     pub(crate) timers: WindowTimers,
     /// When the last segment began, or this attempt did.
     pub(crate) segment_began: Instant,
+    pub(crate) next_retention_check: Instant,
     /// Whether the view has reached the end of its sources in this attempt.
     has_caught_up: bool,
     memory: BudgetReservation,
@@ -48,8 +49,9 @@ impl<'a> Runner<'a> {
     ) -> Result<Self> {
         let (context, view) = (task.context.clone(), task.view.clone());
         let (progress, entries) = load_progress(&context, &view, &definition)?;
+        let activity = if definition.is_paused { ViewActivity::Paused } else { ViewActivity::Starting };
         task.report(|status| {
-            *status = ViewStatus { error: status.error.take(), ..progress.status(ViewActivity::Starting, &sources) }
+            *status = ViewStatus { error: status.error.take(), ..progress.status(activity, &sources) }
         });
         let plan = ViewPlan::new(&context.engine, &*context.source, &definition.sql, definition.since.as_ref()).await?;
         let mut runner = Self {
@@ -60,6 +62,7 @@ impl<'a> Runner<'a> {
             unsent: entries.garbage,
             timers: WindowTimers::new(),
             segment_began: Instant::now(),
+            next_retention_check: Instant::now(),
             has_caught_up: false,
             memory: context.service.manager.process.memory.reservation(MemoryConsumer::Queries),
             definition,
@@ -96,9 +99,31 @@ impl<'a> Runner<'a> {
         progress.segments_mut().for_each(|segment| segment.is_stale = true);
     }
 
-    /// Returns only with an interruption.
-    pub(crate) async fn run(mut self) -> Result<()> {
+    /// Applies the sources' erasures to the stored rows, and reads no new row. That may fail, or the view may be paused.
+    async fn apply_erasures(&mut self) -> Result<Option<ViewState>> {
         let mut state = None;
+        loop {
+            self.discard().await?;
+            self.repair(&mut state).await?;
+            self.revise().await?;
+            if self.progress.needs_refresh && self.progress.complete.is_some() {
+                match &mut state {
+                    Some(state) => self.refresh(state).await?,
+                    None => state = self.reload().await?,
+                }
+            } else if !self.is_stale() && self.progress.discard.is_empty() {
+                return Ok(state);
+            }
+        }
+    }
+
+    /// Returns only with an interruption, unless the view is paused.
+    pub(crate) async fn run(mut self) -> Result<()> {
+        let mut state = self.apply_erasures().await?;
+        if self.definition.is_paused {
+            self.task.report(|status| *status = self.progress.status(ViewActivity::Paused, &self.sources));
+            return Ok(());
+        }
         loop {
             self.check_sources()?;
             self.discard().await?;
@@ -180,6 +205,7 @@ impl<'a> Runner<'a> {
             || !progress.discard.is_empty()
             || !progress.windows.dirty.is_empty();
         let activity = match () {
+            () if self.definition.is_paused => ViewActivity::Paused,
             () if !self.has_caught_up => ViewActivity::Backfilling,
             () if is_revising => ViewActivity::Revising,
             () => ViewActivity::Running,

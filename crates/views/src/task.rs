@@ -7,11 +7,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, select_all};
-use streamcast_proto::{ViewDefinition, ViewSource};
+use streamcast_proto::ViewSource;
 use streamcast_streams::{DurableStream, RequestError};
 use streamcast_sys::{Backoff, ViewActivity, ViewStatus};
 
-use crate::commit::load_progress;
 use crate::context::ViewContext;
 use crate::interruption::{Interruption, Narrowing, Result};
 use crate::runner::Runner;
@@ -19,7 +18,7 @@ use crate::runner::Runner;
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// Interval at which a failed view looks for an erasure, while its sources get rows.
+/// Interval at which a failed or paused view looks for an erasure, while its sources get rows.
 const ERASURE_POLL: Duration = Duration::from_millis(250);
 
 /// The state of a view that outlasts an attempt.
@@ -40,8 +39,9 @@ pub(crate) async fn run_view(context: Arc<ViewContext>, view: Arc<DurableStream>
         task.restart = *restarts.borrow_and_update();
         task.narrowing = None;
         tokio::select! {
-            () = task.keep_running() => return,
+            biased;
             _ = restarts.changed() => {}
+            () = task.keep_running() => return,
         }
         task.view.view_signals.forming.send_replace(None);
     }
@@ -100,9 +100,6 @@ impl ViewTask {
         for source in &definition.sources {
             sources.push(self.open_source(source).await?);
         }
-        if definition.is_paused {
-            return self.stay_paused(&definition, &sources).await;
-        }
         let holes = self.last_holes(&sources)?;
         let run = async { Runner::start(self, definition, sources.clone()).await?.run().await };
         let ended = AssertUnwindSafe(run).catch_unwind().await;
@@ -116,17 +113,23 @@ impl ViewTask {
                 self.report_problem(ViewActivity::Failed, reason);
                 self.narrowing = None;
                 // An erasure may remove the row, and must reach the view's earlier results in any case.
-                loop {
-                    let ends: Vec<i64> = sources.iter().map(|source| source.end()).collect();
-                    if self.last_holes(&sources)? != holes || !self.wait_for_rows(&sources, &ends).await {
-                        break;
-                    }
-                    tokio::time::sleep(ERASURE_POLL).await;
-                }
+                self.wait_for_erasure(&sources, &holes).await?;
             }
-            other => return other,
+            Ok(()) => self.wait_for_erasure(&sources, &holes).await?,
+            retry => return retry,
         }
         Ok(())
+    }
+
+    /// Waits until the last holes of `sources` differ from `holes`, or a source leaves service.
+    async fn wait_for_erasure(&mut self, sources: &[Arc<DurableStream>], holes: &[Option<i64>]) -> Result<()> {
+        loop {
+            let ends: Vec<i64> = sources.iter().map(|source| source.end()).collect();
+            if self.last_holes(sources)? != holes || !self.wait_for_rows(sources, &ends).await {
+                return Ok(());
+            }
+            tokio::time::sleep(ERASURE_POLL).await;
+        }
     }
 
     fn last_holes(&self, sources: &[Arc<DurableStream>]) -> Result<Vec<Option<i64>>> {
@@ -155,15 +158,5 @@ impl ViewTask {
             _ => self.report_problem(ViewActivity::Failed, format!("the source {name:?} is missing; restore it")),
         }
         Ok(service.manager.shared_table().changes.wait_for(find).await)
-    }
-
-    /// Reports the stored progress, and returns if a source leaves service.
-    async fn stay_paused(&mut self, definition: &ViewDefinition, sources: &[Arc<DurableStream>]) -> Result<()> {
-        let progress = load_progress(&self.context, &self.view, definition)?.0;
-        self.report(|status| *status = progress.status(ViewActivity::Paused, sources));
-        let service = &self.context.service;
-        let is_replaced = |source: &Arc<DurableStream>| service.check_served(source).is_err();
-        service.manager.shared_table().changes.wait_for(|| sources.iter().any(is_replaced).then_some(())).await;
-        Ok(())
     }
 }

@@ -4,13 +4,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::TryStreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use streamcast_proto::{RowBatch, ViewKind};
 use streamcast_query::{QueryError, ViewState, WindowBounds, WindowsSeen};
 use streamcast_sys::now_us;
 
 use crate::difference::Comparison;
-use crate::holes::restrict;
+use crate::holes::{Holes, restrict};
 use crate::interruption::Result;
 use crate::progress::{SEGMENT_RANGES, VIEW_RANGES};
 use crate::runner::Runner;
@@ -19,7 +19,7 @@ use crate::window_set::WindowSet;
 /// An event time further ahead of the clock closes no windows, so that one wrong row cannot make all others late.
 const MAX_CLOCK_LEAD_US: i64 = 60_000_000;
 
-/// A source counts as quiet after the view's lateness, but not before this time.
+/// A view counts as quiet once its open windows have had no row for its lateness, but not before this time.
 const MIN_QUIET: Duration = Duration::from_millis(100);
 
 /// The longest window whose end is searched for at once.
@@ -39,6 +39,9 @@ const PAUSE_FACTOR: u32 = 4;
 
 /// A revision commits its differences at the end of a window once they have this size.
 const REVISION_BYTES: usize = 1 << 20;
+
+/// Number of a view's first rows among which its oldest window is sought. Revised rows are out of order.
+const OLDEST_ROWS: usize = 4096;
 
 pub(crate) struct WindowTimers {
     /// The latest event time in this attempt.
@@ -87,6 +90,9 @@ impl Runner<'_> {
     ) -> Result<(), QueryError> {
         if self.definition.kind != ViewKind::Windows {
             return Ok(());
+        }
+        if seen.open.is_some() {
+            self.timers.note_rows();
         }
         let others = || seen.others.keys().map(|window| (*window, *window));
         self.progress.last.windows.add(others().chain(seen.open), SEGMENT_RANGES);
@@ -138,7 +144,7 @@ impl Runner<'_> {
         [self.closing_deadline(), revision, forming].into_iter().flatten().min()
     }
 
-    /// Closes the windows of a quiet source, revises the dirty ones and updates the forming rows, if that is due.
+    /// Closes the windows of a quiet view, revises the dirty ones and updates the forming rows, if that is due.
     pub(crate) async fn maintain_windows(&mut self, state: &mut ViewState, is_caught_up: bool) -> Result<()> {
         if self.definition.kind != ViewKind::Windows {
             return Ok(());
@@ -181,7 +187,10 @@ impl Runner<'_> {
     }
 
     /// Runs the query for the dirty windows, and replaces the stored rows that differ.
-    async fn revise(&mut self) -> Result<()> {
+    pub(crate) async fn revise(&mut self) -> Result<()> {
+        if self.progress.windows.dirty.is_empty() {
+            return Ok(());
+        }
         let (snapshot, _) = self.snapshot(0).await?;
         let windows = &self.progress.windows;
         let open = WindowSet::of(windows.closed_until, i64::MAX).without(&windows.ahead);
@@ -192,6 +201,7 @@ impl Runner<'_> {
         if let Some(&start) = starts.first() {
             let _permit = self.scan_permit(offsets.iter().map(|it| it.end.abs_diff(it.start)).sum()).await;
             let (plan, name) = (self.plan.clone(), self.task.view.served.name.clone());
+            let first_kept = self.first_kept_window().await?;
             let stored = restrict(self.view_snapshot().await?, &[Range { start, end: i64::MAX }]);
             let mut comparison = Comparison::new(plan.stored_windows(&name, stored, revised.ranges()).await?);
             let mut results = plan.recompute(restrict(snapshot, &offsets), revised.ranges()).await?;
@@ -202,7 +212,9 @@ impl Runner<'_> {
                         self.pass_windows(&mut comparison, Some(window)).await?;
                         while comparison.read_stored_if(|stored| stored == window).await?.is_some() {}
                     }
-                    comparison.add_fresh(row);
+                    if window >= first_kept {
+                        comparison.add_fresh(row);
+                    }
                 }
             }
             self.pass_windows(&mut comparison, None).await?;
@@ -210,6 +222,20 @@ impl Runner<'_> {
         }
         self.progress.windows.dirty = WindowSet::default();
         self.commit_progress().await
+    }
+
+    /// The window before which the view's own retention has removed the results. A revision does not bring them back.
+    async fn first_kept_window(&mut self) -> Result<i64> {
+        let view = self.task.view.clone();
+        if self.progress.segments().all(|segment| view.served.retention_floor.get() <= segment.output_start) {
+            return Ok(i64::MIN);
+        }
+        let snapshot = self.view_snapshot().await?;
+        let oldest = Vec::from_iter(Holes::of(&snapshot).rows(snapshot.offsets.clone()).take(OLDEST_ROWS));
+        let oldest = restrict(snapshot, &[Range { start: 0, end: oldest.last().map_or(0, |last| last + 1) }]);
+        let stored = self.plan.stored_windows(&view.served.name, oldest, &[(i64::MIN, i64::MAX)]).await?;
+        let first = stored.try_filter_map(async |batch| Ok(batch.windows.first().copied())).boxed().try_next().await?;
+        Ok(first.unwrap_or(i64::MAX).min(self.progress.windows.closed_until))
     }
 
     /// Reads the stored rows before the window `until`, or all. The fresh rows before it must be complete.

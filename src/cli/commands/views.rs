@@ -12,7 +12,7 @@ use crate::logging::printable;
 
 /// Stop a view until it is resumed
 ///
-/// Its rows stay readable. Its sources keep the rows that it has not read, whatever their retention.
+/// Its rows stay readable, and erasures still reach them. Its sources keep the rows that it has not read, whatever their retention.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["pause bars_1s"]))]
 pub(crate) struct PauseViewCommandArgs {

@@ -45,9 +45,6 @@ impl CommandContext<'_> {
         if self.transact("change a view", |connection| views::write_definition(connection, stream, view))? == 0 {
             return Err(JournalError::UnknownStream { stream });
         }
-        if let Some(state) = self.writer.as_mut().and_then(|writer| writer.stream(stream)) {
-            state.is_paused_view = view.is_paused;
-        }
         Ok(())
     }
 

@@ -160,7 +160,8 @@ impl CommandContext<'_> {
         view: Option<&ViewCommit>,
     ) -> Result<RowErasureOutcome, JournalError> {
         let refuses = |state: &mut WriterStreamState| {
-            state.is_stopping() || state.view_refusal(view, state.end.durable()).is_some()
+            let only_erases = view.is_none() && replacements.is_none();
+            state.is_stopping() || (!only_erases && state.view_refusal(view, state.end.durable()).is_some())
         };
         let attached = self.writer.as_mut().map(|writer| writer.stream(stream).map(refuses));
         let Some(is_stopping) = attached.unwrap_or(Some(false)) else { return Ok(RowErasureOutcome::NotServed) };

@@ -47,7 +47,7 @@ pub struct ViewCommit {
 pub struct RetentionStops {
     /// UUID of a source, or of the view itself.
     pub stream_id: String,
-    /// The permitted floors, ascending.
+    /// The permitted floors, ascending. Any floor below the first is permitted too.
     pub floors: Vec<i64>,
     /// The view has seen the stream's erasures below this offset. After a later one, no floor is permitted.
     pub verified_end: i64,
@@ -171,8 +171,8 @@ impl JournalRowReader {
             };
             let stops: Vec<RetentionStops> = parse(&text).map_err(|source| self.sql_error(source))?;
             for stops in stops.iter().filter(|stops| stops.stream_id == record.stream_id) {
-                let permitted = stops.floors.iter().rfind(|floor| **floor <= wanted);
-                floor = floor.min(permitted.filter(|_| last_hole <= stops.verified_end).copied().unwrap_or(0));
+                let permitted = stops.floors.iter().rfind(|floor| **floor <= wanted).map_or(wanted, |floor| *floor);
+                floor = floor.min(if last_hole <= stops.verified_end { permitted } else { 0 });
             }
         }
         Ok(floor)

@@ -78,7 +78,6 @@ pub(crate) struct WriterStreamState {
     /// Whether the warning about keys that expire early was already logged.
     pub warned_overflow: bool,
     pub is_view: bool,
-    pub is_paused_view: bool,
 }
 
 impl WriterStreamState {
@@ -113,7 +112,6 @@ impl WriterStreamState {
             unique: None,
             warned_overflow: false,
             is_view: record.view.is_some(),
-            is_paused_view: record.view.as_ref().is_some_and(|view| view.is_paused),
         }
     }
 
@@ -165,11 +163,11 @@ impl WriterStreamState {
         (run, dropped)
     }
 
-    /// Checks that only a view changes its own rows, and only while it runs. `end` is the stream's end offset.
+    /// Checks that only a view appends to its stream. `end` is the stream's end offset.
     pub(crate) fn view_refusal(&self, commit: Option<&ViewCommit>, end: i64) -> Option<&'static str> {
         match commit {
             None => self.is_view.then_some("the stream is a view"),
-            Some(_) if !self.is_view || self.is_paused_view => Some("the stream is not a running view"),
+            Some(_) if !self.is_view => Some("the stream is not a view"),
             Some(commit) => (commit.expected_end != end).then_some("the view has other rows than it expected"),
         }
     }

@@ -49,6 +49,9 @@ pub(crate) struct StoredPublisherState {
     pub state: PublishedPublisherState,
 }
 
+/// Follows the stream's name in the name of [`PublisherFiles`].
+pub(super) const PUBLISHERS_SUFFIX: &str = ".publishers";
+
 /// The directory with a stream's published publisher state. It is next to the stream's tables, or next to its log
 /// directories if the tables are in a data root.
 pub(crate) struct PublisherFiles<'a> {
@@ -62,7 +65,8 @@ impl<'a> PublisherFiles<'a> {
     /// `published` is the table prefix of the stream's live log.
     pub(crate) fn new(store: &'a ObjectStoreClient, stream: &'a str, stream_id: &'a str, published: &str) -> Self {
         let parent = data_root_of(published, stream).map(|root| local_uri(&root.join(stream)));
-        let directory = format!("{}/{stream}.publishers", parent.as_deref().unwrap_or(published).trim_end_matches('/'));
+        let directory =
+            format!("{}/{stream}{PUBLISHERS_SUFFIX}", parent.as_deref().unwrap_or(published).trim_end_matches('/'));
         Self { store, stream, stream_id, directory }
     }
 

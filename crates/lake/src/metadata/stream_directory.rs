@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use streamcast_proto::KEY_INDEX_FILE;
 use streamcast_sys::{
     chown_to_parent_owner, create_dir_durable, ignore_not_found, is_absent_or_inaccessible, sync_directory,
 };
@@ -13,6 +14,7 @@ use streamcast_table::log_number;
 
 use super::error::MetadataError;
 use super::files::{MANIFEST_SUFFIX, TEMP_SUFFIX, VERSION_SUFFIX, VERSIONS_DIR_SUFFIX};
+use super::publisher_files::PUBLISHERS_SUFFIX;
 use crate::ownership::OWNERSHIP_FILE;
 
 /// Staging directory names for the metadata of a deleted stream, during and after copying. Neither is a valid stream
@@ -31,9 +33,9 @@ impl StreamDirEntryKind {
     fn classify(stream: &str, name: &OsStr) -> Self {
         let name = name.to_str().unwrap_or_default();
         match name.strip_prefix(stream).map(|rest| rest.trim_end_matches(TEMP_SUFFIX)) {
-            Some(VERSIONS_DIR_SUFFIX | VERSION_SUFFIX | MANIFEST_SUFFIX) => Self::Metadata,
+            Some(VERSIONS_DIR_SUFFIX | VERSION_SUFFIX | MANIFEST_SUFFIX | PUBLISHERS_SUFFIX) => Self::Metadata,
             _ if log_number(stream, name).is_some() => Self::Log,
-            _ if name.trim_end_matches(TEMP_SUFFIX) == OWNERSHIP_FILE => Self::Metadata,
+            _ if [OWNERSHIP_FILE, KEY_INDEX_FILE].contains(&name.trim_end_matches(TEMP_SUFFIX)) => Self::Metadata,
             _ => Self::Foreign,
         }
     }

@@ -3,6 +3,9 @@
 use super::roles::UniqueKey;
 use super::view::ViewDefinition;
 
+/// Name of the checkpoint of a key index, in its stream's directory.
+pub const KEY_INDEX_FILE: &str = "key-index";
+
 /// Declared configuration of a durable stream.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct DurableStreamSpec {

@@ -92,6 +92,8 @@ pub struct ViewDescription {
     pub group_key: Vec<String>,
     /// The columns of the first source by which the window functions are partitioned.
     pub partition_key: Vec<String>,
+    /// Whether a window function, or an aggregate without another order, follows the order of the source's offsets.
+    pub follows_offsets: bool,
     /// Each column of the first source that the result repeats, with its name in the result.
     pub copied_columns: Vec<(String, String)>,
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use arrow::datatypes::{DataType, Fields, TimeUnit};
+use datafusion::common::tree_node::TreeNode as _;
 use datafusion::datasource::source_as_provider;
 use datafusion::error::Result;
 use datafusion::logical_expr::{Expr, ExprSchemable as _, LogicalPlan, TableScan};
@@ -31,6 +32,7 @@ pub(super) fn describe(
     plan: &LogicalPlan,
     shape: &Shape<'_>,
     statement: &ParsedStatement,
+    has_unordered_pick: bool,
 ) -> Result<(ViewDescription, Vec<usize>)> {
     let all = plan.schema().fields();
     // A view has its own offset and stamp, so a wildcard leaves out those of the source.
@@ -73,14 +75,28 @@ pub(super) fn describe(
                 Some(name) => group_key.push(name),
                 None if is_window => return refuse("select the start of the window as it stands in GROUP BY"),
                 None if shape.kind() == ViewKind::Aggregates && expr.any_column_refs() => {
-                    return refuse("select every key of GROUP BY, so that a new row can replace the one before it");
+                    return refuse(
+                        "select every key of GROUP BY, so that a new row can replace the one before it. Instead of \
+                         DISTINCT ON, write GROUP BY with last()",
+                    );
                 }
                 None => {}
             }
         }
     }
     let (kind, partition_key) = (shape.kind(), partition_key(shape));
-    Ok((ViewDescription { kind, sources, schema, window_column, group_key, partition_key, copied_columns }, visible))
+    let follows_offsets = has_unordered_pick || kind == ViewKind::Running;
+    let description = ViewDescription {
+        kind,
+        sources,
+        schema,
+        window_column,
+        group_key,
+        partition_key,
+        follows_offsets,
+        copied_columns,
+    };
+    Ok((description, visible))
 }
 
 /// The source columns, other than times, by which the first window function is partitioned.
@@ -91,4 +107,17 @@ fn partition_key(shape: &Shape<'_>) -> Vec<String> {
     };
     let is_plain = |key: &&Expr| key.get_type(window.input.schema()).is_ok_and(|it| !is_period(&it));
     call.params.partition_by.iter().filter(is_plain).filter_map(|key| source_column(key, &window.input)).collect()
+}
+
+/// Whether an aggregate depends on the order of its rows, and names none or that of acceptance.
+pub(super) fn has_unordered_pick(plan: &LogicalPlan) -> Result<bool> {
+    plan.exists(|node| {
+        let LogicalPlan::Aggregate(aggregate) = node else { return Ok(false) };
+        Ok(aggregate.aggr_expr.iter().any(|expr| {
+            let Expr::AggregateFunction(call) = expr.clone().unalias_nested().data else { return false };
+            let column = call.params.order_by.first().map(|key| source_column(&key.expr, &aggregate.input));
+            ["first_value", "last_value", "nth_value", "array_agg", "string_agg"].contains(&call.func.name())
+                && column.is_none_or(|column| column.is_some_and(|column| is_system(&column)))
+        }))
+    })
 }

@@ -12,7 +12,7 @@ use streamcast_columnar::TIMESTAMP_COLUMN;
 use streamcast_proto::{Schema, ViewDescription, ViewStart};
 
 use super::bins::BinFunction;
-use super::describe::describe;
+use super::describe::{describe, has_unordered_pick};
 use super::read::{PageDecoder, without_snapshots};
 use super::result::RowEncoder;
 use super::shape::{Shape, check_expressions, refusal};
@@ -90,10 +90,12 @@ impl ViewPlan {
             check_expressions(&plan)?;
             let plan = analyzable(start_at(plan, since)?, &mut session)?;
             let session = view_session(session);
-            let plan = optimize(&session, &plan)?;
+            let plan = session.optimize(&plan)?;
+            let has_unordered_pick = has_unordered_pick(&plan)?;
+            let plan = lower(plan)?;
             control.finish_planning();
             let shape = Shape::of(&plan)?;
-            let (description, visible) = describe(&plan, &shape, &statement)?;
+            let (description, visible) = describe(&plan, &shape, &statement, has_unordered_pick)?;
             let is_window =
                 |index: &usize| Some(plan.schema().field(*index).name()) == description.window_column.as_ref();
             let encoder = RowEncoder::new(description.schema.as_ref(), visible.iter().position(is_window))?;
@@ -155,9 +157,9 @@ fn view_session(mut session: SessionState) -> SessionState {
     SessionStateBuilder::new_from_existing(session).with_optimizer_rules(rules).build()
 }
 
-fn optimize(session: &SessionState, plan: &LogicalPlan) -> Result<LogicalPlan> {
+/// Gives an optimized plan the broker's own operators.
+fn lower(mut plan: LogicalPlan) -> Result<LogicalPlan> {
     let mut offsets = OffsetColumns::default();
-    let mut plan = session.optimize(plan)?;
     // Window functions and joins get their rows in offset order, so only aggregates need the offsets.
     if plan.exists(|node| Ok(matches!(node, LogicalPlan::Aggregate(_))))? {
         plan = sql::use_fast_picks(sql::break_ties(plan, &mut offsets)?)?;

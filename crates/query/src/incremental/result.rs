@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, RecordBatch};
+use arrow::array::{ArrayRef, ArrowPrimitiveType, AsArray as _, RecordBatch};
 use arrow::buffer::ScalarBuffer;
-use arrow::datatypes::{DataType, Field, Fields, Schema as ArrowSchema, SchemaRef, TimeUnit};
+use arrow::datatypes::{DataType, Field, Fields, Float32Type, Float64Type, Schema as ArrowSchema, SchemaRef, TimeUnit};
 use datafusion::common::{exec_datafusion_err, resources_err};
 use datafusion::error::Result;
 use serde_json::{Map, Value, json};
@@ -140,11 +140,20 @@ impl RowEncoder {
             let is_wide = matches!(column.data_type(), DataType::Decimal256(..));
             let narrow =
                 || cast_exact(column, field.data_type()).map_err(|it| exec_datafusion_err!("{}: {it}", field.name()));
-            arrays.push(if is_wide { narrow()? } else { column.clone() });
+            arrays.push(if is_wide { narrow()? } else { finite_or_null(column) });
         }
         let names = self.schema().columns().iter().map(|column| &column.name);
         let fields = names.zip(&arrays).map(|(name, array)| Field::new(name, array.data_type().clone(), true));
         let schema: SchemaRef = Arc::new(ArrowSchema::new(fields.collect::<Fields>()));
         batch_of(&schema, arrays, rows)
     }
+}
+
+/// Replaces the numbers that JSON cannot hold.
+fn finite_or_null(column: &ArrayRef) -> ArrayRef {
+    fn finite<T: ArrowPrimitiveType<Native: Into<f64>>>(column: &ArrayRef) -> Option<ArrayRef> {
+        let floats = column.as_primitive_opt::<T>()?;
+        Some(Arc::new(floats.unary_opt::<_, T>(|value| value.into().is_finite().then_some(value))))
+    }
+    finite::<Float64Type>(column).or_else(|| finite::<Float32Type>(column)).unwrap_or_else(|| column.clone())
 }

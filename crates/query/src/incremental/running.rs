@@ -24,6 +24,10 @@ const ORDER_ADVICE: &str = "a window function of a view follows the order of acc
     all later results; write OVER (PARTITION BY … ORDER BY litelink_offset ROWS UNBOUNDED PRECEDING), or ROWS 9 \
     PRECEDING. For the latest row of each key, use GROUP BY with last()";
 
+const SUPPORTED: &str = "It has row_number, lag, ema, first from the start, count, sum, avg, min, max, vwap, variances, corr \
+    and covariances, without DISTINCT, FILTER or IGNORE NULLS. Write CASE for a filter, and compute the rest in a query \
+    of the view";
+
 struct Call {
     kind: WindowCall,
     result: DataType,
@@ -70,7 +74,7 @@ fn accepted_call<'a>(call: &'a WindowFunction, input: &LogicalPlan) -> Result<(W
     if is_first && params.filter.is_none() {
         return Ok((WindowCall::First, &params.args));
     }
-    let unsupported = || refusal(format!("a view cannot compute this use of {name} as a window function"));
+    let unsupported = || refusal(format!("a view cannot compute this use of {name} as a window function. {SUPPORTED}"));
     Ok(match plan_call(call, false, &DataType::Int64, input.schema()).ok_or_else(unsupported)? {
         (WindowCall::Aggregate(aggregate, frame), arguments) => {
             (WindowCall::Aggregate(aggregate, Frame { is_range: false, ..frame }), arguments)

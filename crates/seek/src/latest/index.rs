@@ -19,9 +19,6 @@ use crate::error::SeekError;
 use crate::log::StreamLog;
 use crate::service::SeekHandle;
 
-/// Name of the checkpoint file in the stream's directory.
-const CHECKPOINT_FILE: &str = "key-index";
-
 /// Minimum interval between two checkpoints.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -153,7 +150,10 @@ impl KeyIndex {
 
     fn checkpoint_file(&self) -> (PathBuf, Vec<u8>) {
         let time = self.spec.time.as_ref().map(EventTimeColumn::name);
-        (self.spec.directory.join(CHECKPOINT_FILE), header(&self.spec.stream_id, &self.spec.columns, time))
+        (
+            self.spec.directory.join(streamcast_proto::KEY_INDEX_FILE),
+            header(&self.spec.stream_id, &self.spec.columns, time),
+        )
     }
 
     /// Brings the table up to the stream's end offset, and records the outcome in the state and the metrics.

@@ -118,7 +118,11 @@ impl RequestError {
     /// Error for a change of the rows or the settings of a view.
     #[must_use]
     pub fn is_view() -> Self {
-        Self::new(ErrorKind::Conflict, "stream_is_view", "the stream is a view; change its source instead")
+        Self::new(
+            ErrorKind::Conflict,
+            "stream_is_view",
+            "the stream is a view; change its source, and rebuild the view to drop the results of expired rows",
+        )
     }
 
     /// `stream_deleted`: the stream with this id has been deleted.

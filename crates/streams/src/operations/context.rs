@@ -37,6 +37,11 @@ impl<'a, J: JournalAccess> StreamOperations<'a, J> {
         self.config.streams.iter().find(|stream| stream.name == name)
     }
 
+    /// Whether the configuration has a view of this name.
+    pub(super) fn is_configured_view(&self, name: &str) -> bool {
+        self.config.views.iter().any(|view| view.name == name)
+    }
+
     /// The stream's control API declaration, if it has one.
     pub(crate) fn declared(&self, name: &str) -> Result<Option<StreamRegistryRecord>, ServiceError> {
         Ok(read_declaration(self.root.journal(), name)?)

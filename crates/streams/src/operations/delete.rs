@@ -45,7 +45,7 @@ impl StreamService {
 impl<J: JournalAccess> StreamOperations<'_, J> {
     /// Fails if the configuration names the stream, or guards its history.
     pub(crate) fn ensure_deletable(&self, name: &str) -> Result<(), ServiceError> {
-        if self.configured(name).is_some() {
+        if self.configured(name).is_some() || self.is_configured_view(name) {
             return Err(RejectedOperation::Configured(name.to_owned()).into());
         }
         self.ensure_not_guarded(name)

@@ -19,6 +19,7 @@ use crate::{DesiredStreamState, ServiceError, StreamRegistryRecord, ViewReport};
 struct StreamSources<'a> {
     record: Option<JournalStreamMetadata>,
     configured: Option<&'a StreamConfig>,
+    is_configured_view: bool,
     declared: Option<StreamRegistryRecord>,
 }
 
@@ -43,6 +44,9 @@ pub(super) fn list(
     for configured in &config.streams {
         found.entry(configured.name.clone()).or_default().configured = Some(configured);
     }
+    for view in &config.views {
+        found.entry(view.name.clone()).and_modify(|sources| sources.is_configured_view = true);
+    }
     for declared in declarations(journal)? {
         let name = declared.name.clone();
         found.entry(name).or_default().declared = Some(declared);
@@ -60,7 +64,7 @@ fn summarise(
     sources: StreamSources<'_>,
     may_read: &dyn Fn(&str) -> bool,
 ) -> StreamSummary {
-    let StreamSources { record, configured, declared } = sources;
+    let StreamSources { record, configured, is_configured_view, declared } = sources;
     let served = manager.and_then(|manager| manager.find(&name));
     let mut error = manager.and_then(|manager| manager.failure(&name));
     let retired_us = match &served {
@@ -95,8 +99,8 @@ fn summarise(
         stream_id: record.map(|record| record.stream_id.clone()),
         state,
         error,
-        declared_in: configured
-            .map(|_| DeclarationSource::Configuration)
+        declared_in: (configured.is_some() || is_configured_view)
+            .then_some(DeclarationSource::Configuration)
             .or(declared.as_ref().map(|_| DeclarationSource::ControlApi)),
         first_offset: record.map(|record| record.first_offset),
         end_offset: record.map(|record| record.end_offset),

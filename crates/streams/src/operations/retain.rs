@@ -73,7 +73,8 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
 
     /// Fails if the next start would replace a limit of `update` with that of the configuration.
     fn check_configured_retention(&self, name: &str, update: RetentionUpdate) -> Result<(), ServiceError> {
-        let Some(configured) = self.configured(name).map(|it| it.retention) else { return Ok(()) };
+        let of_view = self.config.views.iter().find(|view| view.name == name).map(|view| view.retention);
+        let Some(configured) = self.configured(name).map(|it| it.retention).or(of_view) else { return Ok(()) };
         let key = match () {
             () if configured.max_age_us.zip(update.max_age_us).is_some_and(|(a, b)| a != b) => "max_age",
             () if configured.max_bytes.zip(update.max_bytes).is_some_and(|(a, b)| a != b) => "max_bytes",

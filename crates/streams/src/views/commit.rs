@@ -26,7 +26,7 @@ impl StreamService {
     /// An erasure takes an offset before those of `rows`. Without one, the transaction is shared with publishers.
     ///
     /// # Errors
-    /// Fails if the view is paused or out of service, or the commit fails. The transaction may have taken effect.
+    /// Fails if the view is out of service, or the commit fails. The transaction may have taken effect.
     pub async fn commit_view(
         self: &Arc<Self>,
         view: &DurableStream,

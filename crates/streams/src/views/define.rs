@@ -94,11 +94,18 @@ impl<'a, J: JournalAccess> StreamOperations<'a, J> {
         let since = view.since.as_ref().map(|since| since.parse::<TimeBound>().map(|time| (since, time)));
         let since = since.transpose().map_err(|error| invalid(format!("invalid start time: {error}")))?;
         let planner = author.planner.ok_or_else(|| invalid("this build has no SQL engine"))?;
-        let mut streams = self.root.journal().streams()?;
-        streams.retain(|stream| (author.may_read)(&stream.name));
-        let described = planner.describe(&view.sql, streams.clone()).map_err(|error| invalid(error.message))?;
+        let streams = self.root.journal().streams()?;
+        let readable = streams.iter().filter(|stream| (author.may_read)(&stream.name)).cloned().collect();
+        let described = planner.describe(&view.sql, readable).map_err(|error| invalid(error.message))?;
         if view.lateness_us.is_some() && described.kind != ViewKind::Windows {
             return Err(invalid("a lateness needs a query that groups by a time window"));
+        }
+
+        if described.follows_offsets && has_revised_windows(&streams, &described.sources[0].name) {
+            return Err(invalid(
+                "a late row appends its revised window out of order, so this query cannot follow the order of the \
+                 source's rows; write first(x, time) and last(x, time), and compute window functions in a query",
+            ));
         }
 
         let mut sources = described.sources.clone();
@@ -146,6 +153,12 @@ impl<'a, J: JournalAccess> StreamOperations<'a, J> {
         let args = CreateStreamArgs { schema: described.schema, roles: roles_of(&definition), ..args.clone() };
         Ok(NewView { args, definition, _source_locks: source_locks })
     }
+}
+
+/// Whether the rows of the stream `name` are windows, or derive from them.
+fn has_revised_windows(streams: &[JournalStreamMetadata], name: &str) -> bool {
+    let view = streams.iter().find(|stream| stream.name == name).and_then(|stream| stream.view.as_ref());
+    view.is_some_and(|view| view.kind == ViewKind::Windows || has_revised_windows(streams, &view.sources[0].name))
 }
 
 /// The roles that a view's stream has.

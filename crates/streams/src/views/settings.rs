@@ -16,7 +16,7 @@ use crate::{CreateStreamArgs, IfExists, RejectedOperation, ServiceError, StreamR
 /// A change of a view's course.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ViewChange {
-    /// Stops the view until it is resumed.
+    /// Makes the view ignore new rows until it is resumed. Erasures still reach it.
     Pause,
     /// Continues a paused view, or retries a failed one.
     Resume,
@@ -25,7 +25,7 @@ pub enum ViewChange {
 }
 
 impl StreamService {
-    /// Pauses, resumes or rebuilds a view. After a pause has returned, the view commits nothing.
+    /// Pauses, resumes or rebuilds a view. After a pause has returned, the view reads no new row.
     ///
     /// # Errors
     /// Fails if the stream is not a view.

@@ -10,9 +10,9 @@ use streamcast_journal::{
     Command, CommandOutcome, CommittedRowErasure, IdempotencyKey, IdempotentRequestKind, ReplacementRows, ReplayFilter,
     RowErasureOutcome,
 };
-use streamcast_proto::CompiledFilter;
 use streamcast_proto::json::{JsonValue, parse_unique};
-use streamcast_sys::now_us;
+use streamcast_proto::{CompiledFilter, ViewKind};
+use streamcast_sys::{ViewActivity, now_us};
 
 use super::fingerprint::RequestFingerprint;
 use crate::ErrorKind;
@@ -156,9 +156,6 @@ impl StreamService {
         if self.manager.config().has_history_guard(&stream.served.name) {
             return Err(RequestError::guarded(&stream.served.name));
         }
-        if stream.served.view.is_some() {
-            return Err(RequestError::is_view());
-        }
         let (of, text) = (Arc::clone(stream), body.clone());
         let parse = move || EraseRowsRequest::parse(&of, &text);
         let is_long = body.len() > INLINE_BODY_BYTES;
@@ -167,6 +164,10 @@ impl StreamService {
             Ok(read) => read,
             Err(error) => return self.replay_receipt_or(stream, body, error).await,
         };
+        // An aggregation would append the row again from its state.
+        if stream.served.view.as_ref().is_some_and(|view| replacements.is_some() || view.kind == ViewKind::Aggregates) {
+            return Err(RequestError::is_view());
+        }
         let keyed = key.map(|key| IdempotencyKey {
             operation: IdempotentRequestKind::Erase,
             key,
@@ -205,6 +206,12 @@ impl StreamService {
         Self::run_detached(async move {
             let outcome = service.run_erasure(&stream, target, keyed, replacements).await;
             drop((permit, rows_permit));
+            if stream.served.view.is_some() {
+                // The view appends again what its sources still yield.
+                stream
+                    .view_signals
+                    .restart(|| stream.served.shared.view.update(|it| it.activity = ViewActivity::Starting));
+            }
             // The client's request may have timed out while searching for the rows to erase, so record the failure in
             // the audit log.
             if let (Some(_search_lock), Err(error)) = (search_lock, &outcome) {

@@ -1,0 +1,47 @@
+"""Erasures in a source reach its views in every state."""
+
+import json
+
+import pytest
+
+from support.stored import files_containing, read_files
+from views.view_api import BARS, IDS, TOTALS, poll, trade
+
+
+def test_an_erased_value_leaves_every_file_of_its_views(broker):
+    for name, sql in [("v", IDS), ("totals", TOTALS), ("bars", BARS)]:
+        broker.create_view(name, sql)
+    broker.add("trades", trade(1, 0, "CONFIDENTIAL"), trade(2, 0))
+    assert broker.column("totals", "volume") == broker.column("bars", "volume") == [1, 1]
+    broker.remove("trades", id=1)
+    assert broker.column("totals", "symbol") == broker.column("bars", "symbol") == broker.column("v", "symbol") == ["A"]
+    poll(lambda: files_containing(b"CONFIDENTIAL", read_files(broker.root)), lambda files: not files)
+
+
+@pytest.mark.parametrize("state", ["paused", "failed"])
+def test_an_erasure_reaches_a_stopped_view(broker, state):
+    views = {"v": "SELECT symbol, 1 / size AS one FROM trades", "totals": TOTALS, "bars": BARS}
+    for name, sql in views.items():
+        broker.create_view(name, sql.replace("sum(size)", "sum(1 / size)"))
+    broker.add("trades", trade(1, 0, "CONFIDENTIAL"), trade(2, 0))
+    for name in views:
+        broker.settled(name)
+        if state == "paused":
+            broker.output("pause", name)
+    broker.add("trades", trade(3, 5, "B", size=int(state == "paused")))
+    poll(lambda: {broker.status(name)["state"] for name in views}, lambda states: states == {state})
+    broker.remove("trades", id=1)
+    poll(lambda: [broker.result(name)["symbol"].to_pylist() for name in views], lambda symbols: symbols == [["A"]] * 3)
+    poll(lambda: files_containing(b"CONFIDENTIAL", read_files(broker.root)), lambda files: not files)
+    poll(lambda: {broker.status(name)["state"] for name in views}, lambda states: states == {state})
+
+
+def test_a_revision_keeps_the_latest_of_rows_with_one_time(broker):
+    broker.create_view("v", "SELECT id, time, symbol, lag(id) OVER (PARTITION BY symbol ORDER BY litelink_offset) AS before FROM trades")
+    broker.add("trades", trade(1, 0), trade(2, 1), trade(3, 1), trade(4, 1), trade(5, 1, "B"))
+    broker.settled("v")
+    broker.remove("trades", id=2)
+    broker.settled("v")
+    assert [row["id"] for row in broker.entries("v").values()] == [1, 5, 3, 4]
+    latest = broker.output("subscribe", "v", "--snapshot", "latest", "--limit", "2").splitlines()
+    assert sorted(json.loads(line)[2]["id"] for line in latest) == [4, 5]
