@@ -11,3 +11,5 @@ mod hosting;
 mod lifecycle;
 mod rows;
 mod support;
+#[cfg(feature = "sql")]
+mod views;

@@ -5,10 +5,18 @@ import time
 from views.view_api import BARS, IDS, TOTALS, poll, trade
 
 
+def run_retention(broker, stream: str) -> None:
+    """A change of the limit starts a retention pass, which would otherwise take a minute to come."""
+    for limit in "2s", "1s":
+        broker.output("retain", stream, "--max-age", limit, "--yes")
+    time.sleep(0.5)
+
+
 def expire(broker, stream: str) -> None:
-    """Lets all rows of a stream expire, and keeps later ones."""
-    broker.output("retain", stream, "--max-age", "1s", "--yes")
-    poll(lambda: broker.rows(f"SELECT count(*) FROM {stream}"), lambda rows: rows == [[0]])
+    """Lets all rows of a stream expire, and keeps later ones. One pass must do it, because the next waits for its files to be deleted."""
+    broker.output("flush", stream)
+    time.sleep(2)
+    poll(lambda: run_retention(broker, stream) or broker.rows(f"SELECT count(*) FROM {stream}"), lambda rows: rows == [[0]])
     broker.output("retain", stream, "--max-age", "none", "--yes")
 
 
@@ -19,12 +27,13 @@ def test_a_paused_view_holds_back_retention_across_a_restart(broker):
     broker.output("retain", "trades", "--max-age", "1s", "--yes")
     broker.stop()
     broker.start()
-    time.sleep(4)
+    time.sleep(2)
+    run_retention(broker, "trades")
     view = poll(lambda: broker.status("v"), lambda view: view["positions"])
     assert (view["state"], view["lagRows"], broker.entries("v")) == ("paused", 2, {})
     broker.output("resume", "v")
     assert broker.column("v", "id") == [1, 2]
-    poll(lambda: broker.rows("SELECT count(*) FROM trades"), lambda rows: rows == [[0]])
+    expire(broker, "trades")
     assert broker.column("v", "id") == [1, 2]
 
 
@@ -68,10 +77,11 @@ def test_retention_keeps_the_latest_row_of_a_quiet_key(broker):
     broker.output("retain", "totals", "--max-age", "1s", "--yes")
     broker.add("trades", trade(1, 0, "QUIET", size=7))
     broker.settled("totals")
-    [first] = broker.entries("totals")
+    first = min(broker.entries("totals"))
 
     def publish_and_read() -> dict:
         broker.add("trades", trade(2, 0, size=0))
+        run_retention(broker, "totals")
         return broker.entries("totals")
 
     poll(publish_and_read, lambda entries: first not in entries)

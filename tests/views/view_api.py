@@ -13,6 +13,7 @@ from websockets.sync.client import connect
 from sql.sql_broker import SqlBroker
 from support.batch_api_client import Answer, Api
 from support.broker import TIMEOUT_S
+from support.lake_broker import EAGER
 
 START = datetime(2025, 3, 8, 23, 59, 30, tzinfo=UTC)
 TIME = {"type": "string", "format": "date-time"}
@@ -104,6 +105,9 @@ class ViewApi:
 
 class ViewBroker(SqlBroker, ViewApi):
     """A broker that gets the stream `trades` when it first starts."""
+
+    def __init__(self, lake: str = EAGER + ", snapshot_retention_s = 1", **settings):
+        super().__init__(lake, **settings)
 
     def __enter__(self):
         super().__enter__()

@@ -13,7 +13,8 @@ use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use streamcast_auth::{AuthAction, AuthResource};
-use streamcast_proto::{CompiledFilter, RowBatch, ViewKind};
+use streamcast_journal::ReplayFilter;
+use streamcast_proto::{RowBatch, ViewKind};
 use streamcast_streams::{DurableStream, ErrorKind, RequestError, StreamService, ViewArgs, ViewReport, rfc3339_millis};
 use tokio::sync::watch;
 use utoipa::ToSchema;
@@ -115,7 +116,7 @@ struct FormingReader {
     service: Arc<StreamService>,
     stream: Arc<DurableStream>,
     rows: watch::Receiver<Option<Arc<RowBatch>>>,
-    filter: Option<Arc<CompiledFilter>>,
+    filter: Option<ReplayFilter>,
     recheck: CredentialRevalidator,
 }
 
@@ -138,7 +139,7 @@ impl FormingReader {
             }
         };
         let Some(rows) = self.recheck.guard(&stream.served.name, next).await? else { return Ok(None) };
-        let wanted = rows.iter().filter(|row| self.filter.as_ref().is_none_or(|filter| filter.matches(row)));
+        let wanted = rows.iter().filter(|row| self.filter.as_ref().is_none_or(|filter| filter.accepts(row)));
         Ok(Some([br#"{"entries":["#, &wanted.collect::<Vec<_>>().join(&b',')[..], b"]}"].concat()))
     }
 }
@@ -157,8 +158,9 @@ pub(crate) async fn forming(request: BatchApiRequestParts) -> HandlerResult {
             RequestError::new(ErrorKind::Conflict, "no_windows", "the stream is not a view with windows").into()
         );
     }
-    let filter = query.get("where").map(|text| stream.predicate(text)).transpose()?;
-    let quota = request.service.admit_reader(request.caller.quota_account())?;
+    let account = request.caller.quota_account();
+    let filter = query.get("where").map(|text| request.service.filter(&stream, text, account.as_ref())).transpose()?;
+    let quota = request.service.admit_reader(account)?;
     let mut reader = FormingReader {
         service: Arc::clone(&request.service),
         rows: stream.view_signals.watch_forming(),
