@@ -25,6 +25,10 @@ publish_every_s = 0.05
 [[stream]]
 name = "r"
 schema = { properties = { id = { type = "integer" } }, required = ["id"] }
+
+[[view]]
+name = "v"
+sql = "SELECT id FROM r"
 "#;
 
 const INTRODUCTION: &str = "# Metrics reference
