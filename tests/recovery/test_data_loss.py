@@ -90,7 +90,7 @@ class DataLoss(AsyncTestCase):
             await broker.stop()
             earlier = shutil.copy(broker.root / "journal.db", broker.home)
             with closing(sqlite3.connect(earlier)) as journal:
-                journal.executescript("ALTER TABLE marks DROP run; DROP INDEX marks_by_owner; ALTER TABLE marks DROP owner; ALTER TABLE streams DROP unique_key; ALTER TABLE streams DROP is_stable; DROP TABLE unique_keys; DROP TABLE loads; PRAGMA user_version = 6")
+                journal.executescript("ALTER TABLE marks DROP run; DROP INDEX marks_by_owner; ALTER TABLE marks DROP owner; ALTER TABLE streams DROP unique_key; ALTER TABLE streams DROP is_stable; DROP TABLE unique_keys; DROP TABLE loads; DROP TABLE view_progress; ALTER TABLE streams DROP view; PRAGMA user_version = 6")
             # These rows reach a Parquet file; the next ones exist only in the journal.
             await broker.start()
             await broker.publish("r", rows(4, 2))

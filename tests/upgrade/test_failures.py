@@ -77,7 +77,7 @@ class Failures(AsyncTestCase):
         to_format_12.write_text(f"""import sqlite3
 journal = sqlite3.connect("{self.broker.root}/journal.db")
 journal.executescript("ALTER TABLE streams DROP unique_key; ALTER TABLE streams DROP is_stable")
-journal.executescript("DROP TABLE unique_keys; DROP TABLE loads; PRAGMA user_version = 12")
+journal.executescript("DROP TABLE unique_keys; DROP TABLE loads; DROP TABLE view_progress; ALTER TABLE streams DROP view; PRAGMA user_version = 12")
 journal.close()
 """)
         arguments = f"--config {other} --root {self.broker.root} --listen 127.0.0.1:{self.broker.port}"

@@ -36,6 +36,17 @@ pub(super) fn restored(name: &str) -> RestoredStreamDescriptor {
 
 /// A valid sequence with every kind of command, for a journal whose stream 1 has three rows.
 fn every_command() -> Vec<Command> {
+    let view = streamcast_proto::ViewDefinition {
+        sql: "SELECT * FROM a".to_owned(),
+        kind: streamcast_proto::ViewKind::Rows,
+        sources: Vec::new(),
+        key: Vec::new(),
+        time: None,
+        lateness_us: 0,
+        since: None,
+        build: 1,
+        is_paused: true,
+    };
     let key = IdempotencyKey { operation: IdempotentRequestKind::Erase, key: "k".to_owned(), body_hash: [7; 32] };
     let holes = vec![EmptyOffsetRange { first: 120, end: 200, marker: None }];
     let plan = DataLossRepairPlan { holes, erasures: Vec::new(), end_offset: 200, last_ts_us: Some(95) };
@@ -91,6 +102,7 @@ fn every_command() -> Vec<Command> {
             operation_status: Some(("first".to_owned(), "succeeded".to_owned())),
         },
         Command::RemoveDeclaration { name: "e".to_owned() },
+        Command::SetView { stream: 4, view: Box::new(view) },
         Command::adopt(restored("d")),
         Command::DeleteStream(deleted),
         Command::PurgeDeleted { stream: 5 },

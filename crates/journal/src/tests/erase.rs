@@ -238,7 +238,8 @@ fn purge_preserves_batch_size_and_corruption() {
     file.execute_batch(
         "ALTER TABLE batches_1 DROP checksum; ALTER TABLE marks DROP run;
          DROP INDEX marks_by_owner; ALTER TABLE marks DROP owner; ALTER TABLE streams DROP unique_key;
-         ALTER TABLE streams DROP is_stable; DROP TABLE unique_keys; DROP TABLE loads; PRAGMA user_version = 5",
+         ALTER TABLE streams DROP is_stable; DROP TABLE unique_keys; DROP TABLE loads;
+         DROP TABLE view_progress; ALTER TABLE streams DROP view; PRAGMA user_version = 5",
     )
     .expect("downgrade to format 5");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);

@@ -12,6 +12,7 @@ const MAY_SCAN: &[&str] = &[
     "SELECT stream_id, name FROM streams",
     "SELECT name FROM streams",
     "SELECT id FROM streams WHERE is_stable",
+    "SELECT id, name, view FROM streams",
     "FROM declarations ORDER BY name",
     "FROM sqlite_schema",
     "FROM pragma_table_info",

@@ -239,7 +239,8 @@ fn journal_without_checksums_is_migrated() {
         let downgrade = "ALTER TABLE batches_1 DROP checksum; ALTER TABLE batches_2 DROP checksum;
                     ALTER TABLE marks DROP run; DROP INDEX marks_by_owner; ALTER TABLE marks DROP owner;
                     ALTER TABLE streams DROP unique_key; ALTER TABLE streams DROP is_stable;
-                    DROP TABLE unique_keys; DROP TABLE loads; PRAGMA user_version = 5";
+                    DROP TABLE unique_keys; DROP TABLE loads; DROP TABLE view_progress;
+                    ALTER TABLE streams DROP view; PRAGMA user_version = 5";
         file.execute_batch(downgrade).expect("downgrade to format 5");
     }
 }
