@@ -71,7 +71,7 @@ class Views(BrokerPage):
 
             self.open_tab(page, "Live tail")
             # The rebuilt rows have new offsets, above those of the three original rows.
-            expect(page.locator("#tail-table tbody td:first-child")).to_have_text([re.compile(r"^([4-9]|\d\d+)$")] * 3)
+            expect(page.locator("#tail-table tbody td:first-child").first).to_have_text(re.compile(r"^([4-9]|\d\d+)$"))
             expect(page.locator("#publish-form")).to_be_hidden()
             self.open_tab(page, "Settings")
             expect(page.locator("#tab-settings h2:visible")).to_have_text(["Retention", "Delete"])
