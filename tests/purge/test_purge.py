@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pyarrow.parquet
+import pytest
 
 from support import lake_broker as served
 from support import s3
@@ -313,6 +314,7 @@ class PurgeCrashTests(AsyncCase):
                     self.assertEqual((status, step > 3), (0, True))
                     break
 
+    @pytest.mark.extended
     async def test_purge_is_complete_after_kill_at_each_compaction_failpoint(self):
         secret = "S" + secrets.token_hex(7) + "x"
         for step in itertools.count(1):

@@ -8,6 +8,8 @@ import shutil
 from contextlib import closing
 from itertools import count
 
+import pytest
+
 from recovery.test_publisher_state import entries, mark, send
 from support.batch_api_client import Api
 from support.broker import A, Broker, Closed, StartFailed, eventually, http, rows, stream
@@ -353,6 +355,7 @@ class Faults(BackupCase):
             self.assertGreater(step, 4)
             self.assertEqual([each["rows"] for each in (await self.json("backup", "--verify", backup))["streams"]], [5, 1])
 
+    @pytest.mark.extended
     async def test_killed_restore_is_not_served_and_can_be_repeated(self):
         async with Broker(stream("r", A), stream("s", A)) as broker:
             await self.prepared(broker)

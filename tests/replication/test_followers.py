@@ -366,6 +366,7 @@ class FollowerJournalTests(FollowerCase):
         leader.call("insert", "plain", [{"id": 1}])
         # Any other stream would be out of service until its takeover.
         await eventually(lambda: journal_value(follower, "SELECT count(*) FROM streams WHERE is_stable") == 2, "a stream is not stable")
+        await self.wait_for_replica(follower, 2, "plain")
         proxy.fail("deny", path="/tables/plain/")
         self.assertEqual(await leader.stop(), 0)
         await self.wait_for_leadership(follower)
@@ -373,7 +374,8 @@ class FollowerJournalTests(FollowerCase):
         partial = await in_thread(next, (done for done in backups if done.returncode in (0, 4)))
         self.assertEqual(partial.returncode, 4)
         self.assertRegex(partial.stderr, "plain.*not taken over")
-        self.assertEqual(follower.call("call", "POST", "/v1/query", {"sql": "SELECT * FROM plain"}, {"Content-Type": "application/json"}).status, 503)
+        answer = follower.call("call", "POST", "/v1/query", {"sql": "SELECT * FROM plain"}, {"Content-Type": "application/json"})
+        self.assertEqual(answer.status, 503, answer.body)
         listed = follower.call("get", "/iceberg/v1/namespaces/streams/tables").json["identifiers"]
         self.assertEqual(sorted(table["name"] for table in listed), ["plain", "r"])
         proxy.heal()

@@ -81,7 +81,7 @@ def test_a_join_of_streams_needs_no_sort(market):
     assert "SortExec" not in plan and plan.count("order=time") == 2
 
 
-@pytest.mark.parametrize("key", ["symbol", "id % 150000"])
+@pytest.mark.parametrize("key", ["symbol", pytest.param("id % 150000", marks=pytest.mark.extended)])
 def test_a_window_has_the_same_rows_whether_or_not_its_keys_fit(market, key):
     broker, frames = market
     window = f"OVER (PARTITION BY {key} ORDER BY time ROWS 2 PRECEDING)"
