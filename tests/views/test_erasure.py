@@ -36,6 +36,18 @@ def test_an_erasure_reaches_a_stopped_view(broker, state):
     poll(lambda: {broker.status(name)["state"] for name in views}, lambda states: states == {state})
 
 
+def test_an_erasure_reaches_a_window_whose_revision_fails(broker):
+    broker.create_view("bars", BARS.replace("sum(size)", "sum(1 / size)"))
+    broker.add("trades", trade(1, 0, "CONFIDENTIAL"), trade(2, 0))
+    broker.settled("bars")
+    broker.add("trades", trade(3, 0, "B", size=0), trade(4, 10), trade(5, 20))
+    broker.failure("bars")
+    broker.remove("trades", id=1)
+    poll(lambda: broker.result("bars")["symbol"].to_pylist(), lambda symbols: "CONFIDENTIAL" not in symbols)
+    broker.remove("trades", id=3)
+    poll(lambda: sorted(broker.result("bars")["open"].to_pylist()), lambda opens: opens == [2, 4, 5])
+
+
 def test_a_revision_keeps_the_latest_of_rows_with_one_time(broker):
     broker.create_view("v", "SELECT id, time, symbol, lag(id) OVER (PARTITION BY symbol ORDER BY litelink_offset) AS before FROM trades")
     broker.add("trades", trade(1, 0), trade(2, 1), trade(3, 1), trade(4, 1), trade(5, 1, "B"))

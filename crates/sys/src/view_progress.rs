@@ -41,7 +41,7 @@ impl ViewActivity {
 /// The state of a view at one moment.
 #[derive(Clone, Default)]
 pub struct ViewStatus {
-    /// What the view is doing.
+    /// The view's current state, such as backfilling or paused.
     pub activity: ViewActivity,
     /// The cause of a failure or of the last retry. It may quote a source row.
     pub error: Option<String>,

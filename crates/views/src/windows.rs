@@ -11,7 +11,7 @@ use streamcast_sys::now_us;
 
 use crate::difference::Comparison;
 use crate::holes::{Holes, restrict};
-use crate::interruption::Result;
+use crate::interruption::{Interruption, Result};
 use crate::progress::{SEGMENT_RANGES, VIEW_RANGES};
 use crate::runner::Runner;
 use crate::window_set::WindowSet;
@@ -191,6 +191,30 @@ impl Runner<'_> {
         if self.progress.windows.dirty.is_empty() {
             return Ok(());
         }
+        let outcome = self.recompute_dirty().await;
+        if matches!(outcome, Err(Interruption::Failed(_))) {
+            self.withdraw_dirty().await?;
+        }
+        outcome
+    }
+
+    /// Erases the stored rows of the dirty windows that may derive from erased rows. The windows stay dirty, so their
+    /// rows return once the query succeeds.
+    async fn withdraw_dirty(&mut self) -> Result<()> {
+        let mut affected = WindowSet::default();
+        let segments = self.progress.segments().filter(|segment| segment.holes[0] > 0);
+        affected.add(segments.flat_map(|segment| segment.windows.ranges()).copied(), usize::MAX);
+        let affected = affected.intersection(&self.progress.windows.dirty).without(&self.progress.windows.expired);
+        if affected.is_empty() {
+            return Ok(());
+        }
+        let (name, snapshot) = (self.task.view.served.name.clone(), self.view_snapshot().await?);
+        let mut comparison = Comparison::new(self.plan.stored_windows(&name, snapshot, affected.ranges()).await?);
+        self.pass_windows(&mut comparison, None).await?;
+        self.settle_differences(&mut comparison, None).await
+    }
+
+    async fn recompute_dirty(&mut self) -> Result<()> {
         let (snapshot, _) = self.snapshot(0).await?;
         let windows = &self.progress.windows;
         let open = WindowSet::of(windows.closed_until, i64::MAX).without(&windows.ahead);

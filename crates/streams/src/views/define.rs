@@ -45,7 +45,7 @@ pub trait ViewPlanner: Send + Sync {
     fn describe(&self, sql: &str, streams: Vec<JournalStreamMetadata>) -> Result<ViewDescription, AdminError>;
 }
 
-/// What the creation of a view needs besides its request.
+/// The query planner, and the read grants of the caller who creates a view.
 #[derive(Clone, Copy)]
 pub(crate) struct ViewAuthor<'a> {
     /// `None` in a build without SQL.
