@@ -50,21 +50,27 @@ CONTRASTS = """() => {
 
 
 class SampleProxy:
-    """Intercepts the page's `_console` WebSocket to modify metric samples, or to drop them while `paused`."""
+    """Intercepts the page's shared WebSocket to modify metric samples, or to drop them while `paused`."""
 
     paused = False
     #: Stream to omit from samples, simulating one that is not among the busiest.
     omit = None
     #: Seconds added to each sample's timestamp.
     ahead_s = 0
-    #: Number of messages forwarded to the page.
+    #: Number of samples forwarded to the page.
     forwarded = 0
 
     def watch(self, page):
-        page.route_web_socket(re.compile("/_console"), self.on_connect)
+        page.route_web_socket(re.compile("multiplex"), self.on_connect)
 
     def on_connect(self, socket):
-        socket.connect_to_server().on_message(lambda message: self.paused or socket.send(self.rewrite(message)))
+        def forward(message: str):
+            if not message.startswith("[") or "shards" not in json.loads(message)[2]:
+                socket.send(message)
+            elif not self.paused:
+                socket.send(self.rewrite(message))
+
+        socket.connect_to_server().on_message(forward)
 
     def wait_for_next(self, page):
         """Blocks until the next sample has been forwarded."""
@@ -78,8 +84,6 @@ class SampleProxy:
     def rewrite(self, message: str) -> str:
         self.forwarded += 1
         frame = json.loads(message)
-        if not isinstance(frame, list):
-            return message
         frame[2]["at"] += self.ahead_s
         frame[2]["streams"] = [stream for stream in frame[2]["streams"] if stream["name"] != self.omit]
         return json.dumps(frame)

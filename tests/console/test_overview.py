@@ -313,8 +313,8 @@ class Console(Page):
         sent = []
 
         def record(socket):
-            if "/trades" in socket.url:
-                socket.on("framereceived", lambda frame: frame.startswith("[") and sent.append(json.loads(frame)[0]))
+            # The metric samples on the same socket have no offsets.
+            socket.on("framereceived", lambda frame: re.match(r"\[\d", frame) and sent.append(json.loads(frame)[0]))
 
         with self.page(TAIL, strict=False, prepare=lambda page: page.on("websocket", record)) as page:
             self.rows(page, 50)

@@ -11,7 +11,7 @@ export declare class ConnectionError extends StreamcastError {
     /** `code` is the WebSocket close code, or 1006 if there was no close frame. */
     constructor(message: string, code?: number, reason?: Record<string, unknown>);
 }
-/** The credentials were refused (`code` is the HTTP status), or have expired (4401). */
+/** The credentials were refused (`code` is the HTTP status), have expired (4401), or lack a grant (4403). */
 export declare class AuthenticationError extends ConnectionError {
 }
 /** The stream is unknown or stopped (4404). */
@@ -32,7 +32,7 @@ export declare class StreamChangedError extends StreamcastError {
 /** A publisher's queue is full, or the consumer of a live-only stream fell behind by the whole buffer. */
 export declare class BufferFullError extends StreamcastError {
 }
-/** The batch is malformed, or violates the schema or the validator. None of its rows was stored. */
+/** The batch is malformed, or violates the schema or the validator. None of its rows was stored. Also a refused change of keys. */
 export declare class RejectedError extends StreamcastError {
 }
 /** The broker could not write the batch. Sending it again may succeed. */
@@ -44,7 +44,14 @@ export declare class SequenceGapError extends StreamcastError {
 /** The connection ended after the batch was sent, so it may or may not be stored. `cause` is the reason. */
 export declare class UnacknowledgedError extends StreamcastError {
 }
-export declare const NORMAL_CLOSURE = 1000;
+/** The broker refused an HTTP request, for a cursor or a merged replay. */
+export declare class RequestError extends StreamcastError {
+    readonly status: number;
+    readonly code: string | undefined;
+    /** `code` is the broker's error code, such as `query_timeout`. */
+    constructor(message: string, status: number, code: string | undefined);
+}
+export declare const NORMAL_CLOSURE = 1000, MESSAGE_TOO_BIG = 1009, CREDENTIALS_EXPIRED = 4401;
 /** Whether a new connection can succeed after `error`. Expired credentials are retried, because each attempt gets a new ticket. */
 export declare function isRetryable(error: unknown): boolean;
 /** Converts a close frame's code and reason. */

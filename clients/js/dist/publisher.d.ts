@@ -2,13 +2,14 @@ import { type ConnectionOptions } from "./socket.js";
 export interface PublishOptions extends ConnectionOptions {
     /** Publishes exactly once under this id, resending after a reconnect. The stream needs `exactly_once = true`. */
     publisherId?: string;
-    /** Limit on batches that were sent but not yet acknowledged; default 64. */
+    /** Limit on frames that were sent but not yet acknowledged; default 64. */
     maxInFlight?: number;
     /** Limit on all unacknowledged batches; default 10,000. Beyond it, sends fail with {@link BufferFullError}. */
     maxPending?: number;
 }
 /**
  * Publishes rows in call order. Calls that are not awaited one by one are pipelined, and wait while the connection is down.
+ * Many small ones share a frame. Each still has its own result, and a rejected one does not fail the others.
  *
  * A send resolves once its rows are durable. An offset is null on a live-only stream, and for a resent row whose offset the
  * broker no longer remembers. Without a `publisherId`, a lost connection fails the batches in flight with {@link UnacknowledgedError}.

@@ -1,4 +1,5 @@
-import { StreamcastError } from "./errors.js";
+import { type RetryOptions } from "./backoff.js";
+import { type Authorization } from "./http.js";
 /** The broker's first message on each connection. The protocol reference lists further keys. */
 export interface Greeting {
     stream: string;
@@ -27,9 +28,9 @@ export interface Greeting {
     [key: string]: unknown;
 }
 /** Options of both subscribers and publishers. */
-export interface ConnectionOptions {
+export interface ConnectionOptions extends RetryOptions {
     /** An `Authorization` header value, or a function that returns the current one. It is exchanged for a ticket before each attempt. */
-    authorization?: string | (() => string | Promise<string>);
+    authorization?: Authorization;
     /** Supplies a ticket before each attempt, for example from your backend. Takes precedence over `authorization`. */
     ticket?: () => string | undefined | Promise<string | undefined>;
     /** The `stream_id` that saved offsets belong to. Defaults to that of the first greeting. */
@@ -38,13 +39,6 @@ export interface ConnectionOptions {
     heartbeatS?: number;
     /** Time limit from the ticket request to the greeting; default 30,000. */
     connectTimeoutMs?: number;
-    /** The reconnect delay doubles from `minBackoffMs` (default 250) to `maxBackoffMs` (default 8,000), less up to half as jitter. */
-    minBackoffMs?: number;
-    maxBackoffMs?: number;
-    /** Decides whether to reconnect after the given number of consecutive failures. Defaults to {@link isRetryable}. */
-    shouldRetry?: (error: StreamcastError, failures: number) => boolean;
-    /** Called before each reconnect delay. */
-    onRetry?: (error: StreamcastError, delayMs: number) => void;
     /** Called for each established connection. */
     onGreeting?: (greeting: Greeting) => void;
     /** Closes the connection. Pending operations fail with the signal's reason. */
@@ -52,26 +46,40 @@ export interface ConnectionOptions {
     /** A WebSocket class to use instead of the global one, such as that of the `ws` package. */
     WebSocket?: new (url: string) => unknown;
 }
-/** The role-specific half of a connection. An exception from `greeting` or `message` counts as a connection failure. */
-interface ConnectionHandler {
-    /** Query parameters of the next attempt. An undefined value omits the parameter. */
-    query(): Record<string, string | number | undefined>;
-    greeting(greeting: Greeting): void;
-    message(text: string): void;
-    /** Called after each failure. May close the connection to prevent a retry. */
-    disconnected(error: unknown): void;
-    /** Called once, when no further attempt will be made. `error` is undefined after a normal close. */
-    closed(error: unknown): void;
-}
-/** A WebSocket that authenticates, checks the stream's identity, detects silence and reconnects with backoff. */
-export declare class ReconnectingSocket {
-    #private;
-    isClosed: boolean;
-    constructor(url: string | URL, options: ConnectionOptions, handler: ConnectionHandler);
+/** The parameters of a request. An undefined value omits the parameter. */
+export type Query = Record<string, string | number | undefined>;
+/** Returns the parameters that are given, as text. */
+export declare function stringValues(query: Query): Record<string, string>;
+/** Returns the stream's identity, which must be the `expected` one if that is known. */
+export declare function checkIdentity(expected: string | null | undefined, greeting: Greeting): string | null;
+/** A connection that retries by itself: a WebSocket, or one channel of a shared WebSocket. */
+export interface Link {
+    readonly isClosed: boolean;
     connect(): Promise<void>;
     send(text: string): void;
     /** Ends the current attempt without scheduling another. */
     disconnect(): void;
     close(error?: unknown): void;
 }
-export {};
+/** The role-specific half of a connection. An exception from `query`, `greeting` or `message` counts as a connection failure. */
+export interface ConnectionHandler {
+    /** The parameters of the next attempt. */
+    query(): Query | Promise<Query>;
+    greeting(greeting: Greeting): void;
+    /** Returns whether the message shows progress, which resets the backoff. */
+    message(text: string): boolean;
+    /** Called after each failure. May close the connection to prevent a retry, or return true to force one. */
+    disconnected(error: unknown): boolean | void;
+    /** Called once, when no further attempt will be made. `error` is undefined after a normal close. */
+    closed(error: unknown): void;
+}
+/** A WebSocket that authenticates, checks the stream's identity, detects silence and reconnects with backoff. */
+export declare class ReconnectingSocket implements Link {
+    #private;
+    isClosed: boolean;
+    constructor(url: string | URL, options: ConnectionOptions, handler: ConnectionHandler);
+    connect(): Promise<void>;
+    send(text: string): void;
+    disconnect(): void;
+    close(error?: unknown): void;
+}

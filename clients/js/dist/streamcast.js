@@ -41,10 +41,23 @@ var SequenceGapError = class extends StreamcastError {
 };
 var UnacknowledgedError = class extends StreamcastError {
 };
+var RequestError = class extends StreamcastError {
+  /** `code` is the broker's error code, such as `query_timeout`. */
+  constructor(message, status, code) {
+    super(message);
+    this.status = status;
+    this.code = code;
+  }
+  status;
+  code;
+};
 var NORMAL_CLOSURE = 1e3;
+var MESSAGE_TOO_BIG = 1009;
+var CREDENTIALS_EXPIRED = 4401;
 var RETRYABLE_CODES = /* @__PURE__ */ new Set([NORMAL_CLOSURE, 1001, 1005, 1006, 1011, 1012, 1013, 1014, 1015, 4401, 4429]);
 var CLOSE_ERRORS = {
   4401: AuthenticationError,
+  4403: AuthenticationError,
   4404: NoSuchStreamError,
   4409: SupersededError,
   4416: NotReplayableError
@@ -65,8 +78,94 @@ function closeError(code, text) {
   return new (CLOSE_ERRORS[code] ?? ConnectionError)(message, code, reason);
 }
 
+// src/cursor.ts
+var SAVE_INTERVAL_MS = 1e3;
+var REQUEST_TIMEOUT_MS = 1e4;
+async function requestCursors(api, method, stream, name, offset) {
+  const path = `v1/streams/${encodeURIComponent(stream)}/cursors${name === void 0 ? "" : `/${encodeURIComponent(name)}`}`;
+  const body = offset === void 0 ? void 0 : JSON.stringify({ offset });
+  return (await api.json(method, path, AbortSignal.timeout(REQUEST_TIMEOUT_MS), body)).cursors;
+}
+var CursorWriter = class {
+  #api;
+  #stream;
+  #name;
+  #isAutomatic;
+  #onError;
+  /** The consumer's position, the one to store, and the stored one. Each is 0 before there is one. */
+  #reached = 0;
+  #committed = 0;
+  #stored = 0;
+  /** The latest request. Each waits for the one before, so that the cursor does not move back. */
+  #saving = Promise.resolve();
+  #timer;
+  #isStopped = false;
+  /** `onError` gets the failures in the background that cannot be retried. */
+  constructor(api, stream, name, isAutomatic, onError) {
+    this.#api = api;
+    this.#stream = stream;
+    this.#name = name;
+    this.#isAutomatic = isAutomatic;
+    this.#onError = onError;
+  }
+  /** Returns the stored offset, if there is one. */
+  async load() {
+    try {
+      const offset = (await requestCursors(this.#api, "GET", this.#stream)).find(({ name }) => name === this.#name)?.offset;
+      this.#reached = this.#committed = this.#stored = offset ?? 0;
+      return offset;
+    } catch (error) {
+      if (error instanceof RequestError && error.status === 404) return void 0;
+      throw error;
+    }
+  }
+  /** Stores the first position at once, so that a consumer that fails on its first row does not restart at a later "now". */
+  begin(offset) {
+    if (this.#committed) return;
+    this.#reached = this.#committed = offset;
+    this.#saveInBackground();
+  }
+  /** Records that the consumer has handled all rows below `offset`. */
+  reach(offset) {
+    this.#reached = offset;
+    if (!this.#isAutomatic) return;
+    this.#committed = offset;
+    this.#schedule();
+  }
+  /** Stores the consumer's position. */
+  commit() {
+    this.#committed = this.#reached;
+    return this.#save();
+  }
+  /** Makes a last attempt to store the committed position. */
+  stop() {
+    this.#isStopped = true;
+    clearTimeout(this.#timer);
+    return this.#save();
+  }
+  #schedule() {
+    if (!this.#isStopped) this.#timer ??= setTimeout(() => this.#saveInBackground(), SAVE_INTERVAL_MS);
+  }
+  #saveInBackground() {
+    this.#save().then(() => true, (error) => isRetryable(error) || this.#onError(error)).then((mayContinue) => {
+      clearTimeout(this.#timer);
+      this.#timer = void 0;
+      return mayContinue && this.#stored !== this.#committed && this.#schedule();
+    });
+  }
+  #save() {
+    const put = async () => {
+      const offset = this.#committed;
+      if (offset !== this.#stored) await requestCursors(this.#api, "PUT", this.#stream, this.#name, offset);
+      this.#stored = offset;
+    };
+    return this.#saving = this.#saving.then(put, put);
+  }
+};
+
 // src/json.ts
 var MAY_HOLD_LARGE_INTEGER = /(?:^|[:,[])\s*-?(?:\d{17}|9\d{15})/;
+var MAX_CHECKED_DEPTH = 4;
 var STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 function parseJson(text) {
   const rounded = JSON.parse(text);
@@ -79,7 +178,16 @@ function parseJson(text) {
   };
   return merge(rounded, JSON.parse(text.replace(STRING_OR_NUMBER, quote)));
 }
+function isOrdinary(value, depth) {
+  if (typeof value === "number") return Math.abs(value) <= Number.MAX_SAFE_INTEGER;
+  if (typeof value !== "object" || value === null) return typeof value !== "bigint";
+  if (depth === 0 || value.toJSON !== void 0 && !(value instanceof Date)) return false;
+  if (Array.isArray(value)) return value.every((item) => isOrdinary(item, depth - 1));
+  for (const key in value) if (!isOrdinary(value[key], depth - 1)) return false;
+  return true;
+}
 function stringifyJson(value) {
+  if (isOrdinary(value, MAX_CHECKED_DEPTH)) return JSON.stringify(value);
   let marker = "";
   const text = JSON.stringify(value, (key, member) => {
     if (typeof member === "number" && !Number.isFinite(member)) throw new TypeError(`${key} is ${member}, which JSON cannot represent`);
@@ -91,9 +199,150 @@ function stringifyJson(value) {
   return marker ? text.replace(new RegExp(`"${marker}([-+.e\\d]+)"`, "g"), "$1") : text;
 }
 
+// src/filter.ts
+function isPlainObject(value) {
+  return typeof value === "object" && value !== null && !Object.getPrototypeOf(Object.getPrototypeOf(value) ?? Object.prototype);
+}
+function checkValue(value, path) {
+  if (value === null || ["string", "boolean", "bigint"].includes(typeof value) || Number.isFinite(value)) return;
+  if (Array.isArray(value)) {
+    for (const [index, item] of value.entries()) checkValue(item, `${path}[${index}]`);
+  } else if (isPlainObject(value)) {
+    if (Reflect.ownKeys(value).length > Object.keys(value).length) throw new TypeError(`${path} has a symbol or a non-enumerable key`);
+    for (const [key, member] of Object.entries(value)) checkValue(member, `${path}.${key}`);
+  } else if (typeof value?.toJSON?.() !== "string") {
+    const kind = typeof value === "object" || typeof value === "function" ? `this ${value.constructor?.name}` : String(value);
+    throw new TypeError(`${path}: JSON cannot represent ${kind}`);
+  }
+}
+function encodeObject(value, path) {
+  if (!isPlainObject(value)) throw new TypeError(`${path} must be a plain object`);
+  checkValue(value, path);
+  return stringifyJson(value);
+}
+function encodeFilter(where) {
+  return where === void 0 || typeof where === "string" ? where : encodeObject(where, "where");
+}
+function encodeSelections(streams, options) {
+  const selections = [streams].flat().map((each) => typeof each === "string" ? { stream: each } : each);
+  const names = new Set(selections.map(({ stream }) => stream));
+  if (!names.size || names.size < selections.length) throw new TypeError("expected one or more distinct streams");
+  return selections.map(({ stream, where = options.where, columns = options.columns }) => ({ stream, where: encodeFilter(where), columns }));
+}
+function encodeChange({ add = {}, remove = {}, snapshot = false, stream }, selections) {
+  if (stream !== void 0 && !selections.some((each) => each.stream === stream)) throw new TypeError(`${stream} is not selected`);
+  const text = `{"add":${encodeObject(add, "add")},"remove":${encodeObject(remove, "remove")},"snapshot":${Boolean(snapshot)}}`;
+  if (![...Object.values(add), ...Object.values(remove)].every(Array.isArray)) throw new TypeError("add and remove take arrays of values");
+  if (Object.keys({ ...add, ...remove }).length !== 1) throw new TypeError("add and remove must name one column");
+  return text;
+}
+function applyChange(where, change) {
+  const terms = parseJson(where ?? "{}"), { add, remove } = parseJson(change), [column] = Object.keys({ ...add, ...remove });
+  if (!Object.hasOwn(terms, column) || isPlainObject(terms[column])) throw new TypeError(`where has no list of values for ${column}`);
+  const values = new Map([terms[column]].flat().map((value) => [stringifyJson(value), value]));
+  for (const value of remove[column] ?? []) values.delete(stringifyJson(value));
+  for (const value of add[column] ?? []) values.set(stringifyJson(value), value);
+  return stringifyJson({ ...terms, [column]: [...values.values()] });
+}
+
+// src/http.ts
+function socketUrl(url) {
+  const resolved = new URL(url, globalThis.location?.href);
+  resolved.protocol = resolved.protocol.replace("http", "ws");
+  if (!/^wss?:$/.test(resolved.protocol) || resolved.search || resolved.hash) {
+    throw new TypeError("expected a ws or wss URL without a query; pass parameters as options");
+  }
+  return resolved;
+}
+function brokerUrl(url) {
+  const resolved = socketUrl(url);
+  resolved.pathname = resolved.pathname.replace(/\/*$/, "/");
+  return resolved;
+}
+function interrupted(cause) {
+  return Object.assign(new ConnectionError(`request failed: ${cause}`), { cause });
+}
+function responseError(status, text) {
+  let reason;
+  try {
+    reason = { ...JSON.parse(text).error };
+  } catch {
+    reason = {};
+  }
+  const message = reason.message ?? `request failed with HTTP ${status}`;
+  if (status === 401 || status === 403) return new AuthenticationError(message, status, reason);
+  const mayPass = [408, 429, 502, 503, 504].includes(status) && reason.code !== "query_timeout";
+  return mayPass ? new ConnectionError(message, 1006, reason) : new RequestError(message, status, reason.code);
+}
+var HttpApi = class {
+  #base;
+  #authorization;
+  /** `url` is the WebSocket URL of the broker or of one of its streams. */
+  constructor(url, authorization) {
+    this.#base = url.href.replace("ws", "http");
+    this.#authorization = authorization;
+  }
+  /** Returns a successful response, whose body is unread. `body` is JSON text. */
+  async request(method, path, signal, body) {
+    let response, text;
+    try {
+      const headers = new Headers(body === void 0 ? {} : { "Content-Type": "application/json" });
+      const authorization = typeof this.#authorization === "function" ? await this.#authorization() : this.#authorization;
+      if (authorization !== void 0) headers.set("Authorization", authorization);
+      response = await fetch(new URL(path, this.#base), { method, headers, body, signal, credentials: "omit" });
+      if (response.ok) return response;
+      text = await response.text();
+    } catch (cause) {
+      throw interrupted(cause);
+    }
+    throw responseError(response.status, text);
+  }
+  /** Like `request`, but returns the parsed body. */
+  async json(method, path, signal, body) {
+    const response = await this.request(method, path, signal, body);
+    return response.json().catch((cause) => Promise.reject(interrupted(cause)));
+  }
+};
+
+// src/backoff.ts
+var STABLE_AFTER_MS = 1e4;
+var Backoff = class {
+  #options;
+  #failures = 0;
+  #stableAt = Infinity;
+  constructor(options) {
+    this.#options = options;
+  }
+  reset() {
+    this.#failures = 0;
+  }
+  /** Makes it count as progress if no failure follows for a while. */
+  resetWhenStable() {
+    this.#stableAt = performance.now() + STABLE_AFTER_MS;
+  }
+  /** Returns the delay before the next attempt, or throws `error` if there is to be none. */
+  delayAfter(error, isAlwaysRetried = false) {
+    const { shouldRetry = isRetryable, onRetry, minBackoffMs = 250, maxBackoffMs = 8e3 } = this.#options;
+    this.#failures = performance.now() >= this.#stableAt ? 1 : this.#failures + 1;
+    this.#stableAt = Infinity;
+    if (!(error instanceof StreamcastError) || !(isAlwaysRetried || shouldRetry(error, this.#failures))) throw error;
+    const delayMs = Math.min(minBackoffMs * 2 ** (this.#failures - 1), maxBackoffMs) * (1 - Math.random() / 2);
+    onRetry?.(error, delayMs);
+    return delayMs;
+  }
+};
+
 // src/socket.ts
 var HEARTBEAT = '{"heartbeat":true}';
+var CONTROL_HEARTBEAT = '{"control":"heartbeat"}';
 var SILENT_INTERVALS = 3;
+function stringValues(query) {
+  return Object.fromEntries(Object.entries(query).filter(([, value]) => value !== void 0).map(([key, value]) => [key, String(value)]));
+}
+function checkIdentity(expected, greeting) {
+  if (expected === void 0 || expected === greeting.stream_id) return greeting.stream_id;
+  throw new StreamChangedError(`stream ${greeting.stream} has id ${greeting.stream_id}, expected ${expected}`, greeting);
+}
 var ReconnectingSocket = class {
   isClosed = false;
   #url;
@@ -107,20 +356,16 @@ var ReconnectingSocket = class {
   /** The connect timeout, the silence check or the reconnect delay, whichever applies. */
   #timer;
   #silentIntervals = 0;
-  #failures = 0;
-  #commitFailed = false;
+  #backoff;
   #onAbort = () => this.close(this.#options.signal?.reason);
   constructor(url, options, handler) {
     options.signal?.throwIfAborted();
-    this.#url = new URL(url, globalThis.location?.href);
-    this.#url.protocol = this.#url.protocol.replace("http", "ws");
-    if (!/^wss?:$/.test(this.#url.protocol) || this.#url.search || this.#url.hash) {
-      throw new TypeError("expected a ws or wss URL without a query; pass parameters as options");
-    }
+    this.#url = socketUrl(url);
     this.#WebSocket = options.WebSocket ?? globalThis.WebSocket;
     if (!this.#WebSocket) throw new TypeError("no global WebSocket; pass the WebSocket option");
     this.#options = options;
     this.#handler = handler;
+    this.#backoff = new Backoff(options);
     this.#streamId = options.streamId;
     options.signal?.addEventListener("abort", this.#onAbort);
   }
@@ -131,23 +376,21 @@ var ReconnectingSocket = class {
     this.#timer = setTimeout(() => this.#fail(new ConnectionError(`no greeting within ${connectTimeoutMs} ms`)), connectTimeoutMs);
     let socket;
     try {
-      const ticket = await this.#ticket(signal);
+      const query = await this.#handler.query(), ticket = await this.#ticket(signal);
       if (signal.aborted) return;
-      const query = Object.entries({ ...this.#handler.query(), heartbeat_s: heartbeatS || void 0, ticket });
-      const given = query.filter(([, value]) => value !== void 0).map(([key, value]) => [key, String(value)]);
-      socket = this.#socket = new this.#WebSocket(`${this.#url}?${new URLSearchParams(given)}`);
+      const parameters = new URLSearchParams(stringValues({ ...query, heartbeat_s: heartbeatS || void 0, ticket }));
+      socket = this.#socket = new this.#WebSocket(`${this.#url}?${parameters}`);
     } catch (error) {
       if (!signal.aborted) this.#fail(error);
       return;
     }
     let isGreeted = false;
     socket.onmessage = ({ data }) => {
-      if (signal.aborted) return;
+      if (socket !== this.#socket) return;
       this.#silentIntervals = 0;
       try {
         if (isGreeted) {
-          if (data !== HEARTBEAT) this.#handler.message(data);
-          this.#failures = 0;
+          if (data === HEARTBEAT || data === CONTROL_HEARTBEAT || this.#handler.message(data)) this.#backoff.reset();
         } else {
           isGreeted = true;
           this.#onGreeting(parseJson(data), heartbeatS);
@@ -162,7 +405,6 @@ var ReconnectingSocket = class {
   send(text) {
     if (this.#socket?.readyState === this.#WebSocket.OPEN) this.#socket.send(text);
   }
-  /** Ends the current attempt without scheduling another. */
   disconnect() {
     const socket = this.#socket;
     this.#socket = void 0;
@@ -182,24 +424,17 @@ var ReconnectingSocket = class {
     const { ticket, authorization } = this.#options;
     try {
       if (ticket || authorization === void 0) return await ticket?.();
-      const headers = { Authorization: typeof authorization === "string" ? authorization : await authorization() };
-      const response = await fetch(new URL("v1/tickets", this.#url.href.replace("ws", "http")), { method: "POST", headers, signal, credentials: "omit" });
-      const { ok, status } = response, body = await response.text();
-      if (ok) return JSON.parse(body).ticket;
-      const message = `ticket request failed with HTTP ${status}`;
-      throw status === 401 || status === 403 ? new AuthenticationError(message, status) : new ConnectionError(message);
+      return (await new HttpApi(this.#url, authorization).json("POST", "v1/tickets", signal)).ticket;
     } catch (cause) {
-      throw cause instanceof StreamcastError ? cause : Object.assign(new ConnectionError(`ticket request failed: ${cause}`), { cause });
+      if (cause instanceof AuthenticationError || ticket && cause instanceof StreamcastError) throw cause;
+      throw Object.assign(new ConnectionError(`ticket request failed: ${cause}`), { cause });
     }
   }
   #onGreeting(greeting, heartbeatS) {
-    if (this.#streamId !== void 0 && this.#streamId !== greeting.stream_id) {
-      throw new StreamChangedError(`stream ${greeting.stream} has id ${greeting.stream_id}, expected ${this.#streamId}`, greeting);
-    }
-    this.#streamId = greeting.stream_id;
-    if (!this.#commitFailed) this.#failures = 0;
+    this.#streamId = checkIdentity(this.#streamId, greeting);
     clearTimeout(this.#timer);
     if (heartbeatS) this.#checkSilence(heartbeatS);
+    else this.#backoff.resetWhenStable();
     this.#handler.greeting(greeting);
     this.#options.onGreeting?.(greeting);
   }
@@ -211,15 +446,209 @@ var ReconnectingSocket = class {
     }, heartbeatS * 1e3);
   }
   #fail(error) {
-    const { shouldRetry = isRetryable, onRetry, minBackoffMs = 250, maxBackoffMs = 8e3 } = this.#options;
     this.disconnect();
-    this.#handler.disconnected(error);
+    const { signal } = this.#attempt = new AbortController();
+    const isAlwaysRetried = this.#handler.disconnected(error) ?? false;
     if (this.isClosed) return;
-    this.#commitFailed = error instanceof CommitFailedError;
     try {
-      if (!(error instanceof StreamcastError) || !shouldRetry(error, ++this.#failures)) throw error;
-      const delayMs = Math.min(minBackoffMs * 2 ** (this.#failures - 1), maxBackoffMs) * (1 - Math.random() / 2);
-      onRetry?.(error, delayMs);
+      const delayMs = this.#backoff.delayAfter(error, isAlwaysRetried);
+      if (!signal.aborted) this.#timer = setTimeout(() => this.connect(), delayMs);
+    } catch (fatal) {
+      this.close(fatal);
+    }
+  }
+};
+
+// src/multiplexer.ts
+var OPENING_BRACKET = 91;
+var OPENING_BRACE = 123;
+var GREETING = '{"streamcast":';
+var CLOSED = '{"control":"closed"';
+var MAX_REQUEST_BYTES = 2e5;
+var Multiplexer = class {
+  options;
+  isConnected = false;
+  #socket;
+  #channels = /* @__PURE__ */ new Set();
+  /** The channels that have a request on the current connection, by its id. */
+  #requests = /* @__PURE__ */ new Map();
+  #selected;
+  #lastId = 0;
+  #error;
+  constructor(url, options) {
+    this.options = options;
+    const onRetry = (error, delayMs) => {
+      options.onRetry?.(error, delayMs);
+      for (const channel of this.#channels) channel.reportRetry(error, delayMs);
+    };
+    this.#socket = new ReconnectingSocket(url, { ...options, onRetry, onGreeting: void 0, streamId: void 0 }, {
+      query: () => ({ multiplex: "" }),
+      greeting: () => {
+        this.isConnected = true;
+        for (const channel of this.#channels) void channel.request();
+      },
+      message: (text) => this.#onMessage(text),
+      disconnected: () => this.#forgetRequests(),
+      closed: (error) => {
+        this.#error = error;
+        this.#forgetRequests();
+        for (const channel of this.#channels) channel.close(error);
+      }
+    });
+  }
+  get isClosed() {
+    return this.#socket.isClosed;
+  }
+  /** Returns a channel for a stream or pattern. Throws if the connection is closed for good. */
+  open(stream, options, handler) {
+    if (this.isClosed) throw this.#error ?? new StreamcastError("the feed is closed");
+    const channel = new Channel(this, stream, options, handler);
+    if (this.#channels.add(channel).size === 1) void this.#socket.connect();
+    return channel;
+  }
+  close() {
+    this.#socket.close();
+  }
+  /** Returns an id that no earlier request had, so that their remaining messages are ignored. */
+  register(channel) {
+    this.#lastId = this.#lastId + 1 >>> 0;
+    this.#requests.set(this.#lastId, channel);
+    return this.#lastId;
+  }
+  unregister(id) {
+    if (this.#selected === this.#requests.get(id)) this.#selected = void 0;
+    this.#requests.delete(id);
+  }
+  /** Sends a request. `members` is the JSON text of a non-empty object. */
+  send(op, id, members) {
+    const text = `{"op":"${op}","id":${id}${members === void 0 ? "}" : `,${members.slice(1)}`}`;
+    if (new TextEncoder().encode(text).length > MAX_REQUEST_BYTES) throw new RangeError(`the request exceeds ${MAX_REQUEST_BYTES} bytes`);
+    this.#socket.send(text);
+  }
+  remove(channel) {
+    this.#channels.delete(channel);
+    if (this.#channels.size) return;
+    this.#socket.disconnect();
+    this.#forgetRequests();
+  }
+  #forgetRequests() {
+    this.isConnected = false;
+    for (const channel of this.#channels) channel.forgetRequest();
+  }
+  #onMessage(text) {
+    const first = text.charCodeAt(0);
+    if (first === OPENING_BRACKET || first === OPENING_BRACE) return this.#selected?.receive(text, first === OPENING_BRACE) ?? false;
+    this.#selected = this.#requests.get(Number(text));
+    return false;
+  }
+};
+var Channel = class {
+  isClosed = false;
+  #options;
+  #multiplexer;
+  #stream;
+  #handler;
+  #backoff;
+  #streamId;
+  /** Whether the channel is to have a request whenever there is a connection. */
+  #isWanted = false;
+  /** The id of the current request. */
+  #id;
+  #timer;
+  #onAbort = () => this.close(this.#options.signal?.reason);
+  constructor(multiplexer, stream, options, handler) {
+    options.signal?.throwIfAborted();
+    this.#options = options;
+    this.#multiplexer = multiplexer;
+    this.#stream = stream;
+    this.#handler = handler;
+    this.#backoff = new Backoff({ ...multiplexer.options, ...options });
+    this.#streamId = options.streamId;
+    options.signal?.addEventListener("abort", this.#onAbort);
+  }
+  connect() {
+    this.#isWanted = !this.isClosed;
+    return this.request();
+  }
+  async request() {
+    if (!this.#isWanted || !this.#multiplexer.isConnected || this.#id !== void 0) return;
+    const id = this.#id = this.#multiplexer.register(this);
+    try {
+      const query = await this.#handler.query();
+      if (id === this.#id) this.#multiplexer.send("subscribe", id, JSON.stringify({ stream: this.#stream, ...stringValues(query) }));
+    } catch (error) {
+      if (id === this.#id) this.#fail(error);
+    }
+  }
+  /** Sends a change of keys. */
+  send(text) {
+    try {
+      if (this.#id !== void 0) this.#multiplexer.send("change", this.#id, text);
+    } catch (error) {
+      this.#handler.message(JSON.stringify({ control: "change_refused", detail: String(error) }));
+    }
+  }
+  disconnect() {
+    if (this.#id !== void 0) this.#multiplexer.send("unsubscribe", this.#id);
+    this.forgetRequest();
+    this.#isWanted = false;
+    clearTimeout(this.#timer);
+  }
+  /** Reports a failure of the shared connection. An exception from the callback ends only this channel. */
+  reportRetry(error, delayMs) {
+    try {
+      this.#options.onRetry?.(error, delayMs);
+    } catch (fatal) {
+      this.close(fatal);
+    }
+  }
+  forgetRequest() {
+    if (this.#id !== void 0) this.#multiplexer.unregister(this.#id);
+    this.#id = void 0;
+  }
+  close(error) {
+    if (this.isClosed) return;
+    this.isClosed = true;
+    this.#options.signal?.removeEventListener("abort", this.#onAbort);
+    this.disconnect();
+    this.#multiplexer.remove(this);
+    this.#handler.closed(error);
+  }
+  /** Handles a message, and returns whether it shows progress. Throws if the whole connection must be replaced. */
+  receive(text, isObject) {
+    if (isObject && text.startsWith(CLOSED)) {
+      const { code, reason } = JSON.parse(text);
+      this.forgetRequest();
+      if (code === CREDENTIALS_EXPIRED) throw closeError(code, reason);
+      this.#fail(closeError(code, reason));
+      return false;
+    }
+    try {
+      if (isObject && text.startsWith(GREETING)) {
+        this.#onGreeting(text);
+      } else if (this.#handler.message(text)) {
+        this.#backoff.reset();
+        return true;
+      }
+    } catch (error) {
+      this.#fail(error);
+    }
+    return false;
+  }
+  /** An upgrade of the broker repeats the greeting. */
+  #onGreeting(text) {
+    const greeting = parseJson(text);
+    this.#streamId = checkIdentity(this.#streamId, greeting);
+    this.#backoff.resetWhenStable();
+    this.#handler.greeting(greeting);
+    (this.#options.onGreeting ?? this.#multiplexer.options.onGreeting)?.(greeting);
+  }
+  #fail(error) {
+    this.disconnect();
+    const isAlwaysRetried = this.#handler.disconnected(error) ?? false;
+    if (this.isClosed) return;
+    try {
+      const delayMs = this.#backoff.delayAfter(error, isAlwaysRetried);
       if (!this.isClosed) this.#timer = setTimeout(() => this.connect(), delayMs);
     } catch (fatal) {
       this.close(fatal);
@@ -227,14 +656,540 @@ var ReconnectingSocket = class {
   }
 };
 
+// src/queue.ts
+var MessageQueue = class {
+  /** The number of buffered rows. */
+  rows = 0;
+  #chars = 0;
+  #maxRows;
+  #maxChars;
+  /** New entries are appended to `#incoming`, and taken from the end of `#outgoing`. */
+  #incoming = [];
+  #outgoing = [];
+  #arrival;
+  constructor({ maxBufferedRows = 1e4, maxBufferedChars = 32 << 20 }) {
+    this.#maxRows = maxBufferedRows;
+    this.#maxChars = maxBufferedChars;
+  }
+  hasRoomFor(text) {
+    return !this.rows || this.rows < this.#maxRows && this.#chars + text.length <= this.#maxChars;
+  }
+  push(message) {
+    this.#incoming.push(message);
+    this.rows += 1;
+    this.#chars += message.text.length;
+    this.wake();
+  }
+  defer(action) {
+    this.#incoming.push(action);
+    this.wake();
+  }
+  /** Runs the actions before the next row. */
+  runActions() {
+    for (; ; ) {
+      if (!this.#outgoing.length) {
+        if (!this.#incoming.length) return;
+        this.#outgoing = this.#incoming.toReversed();
+        this.#incoming = [];
+      }
+      const next = this.#outgoing[this.#outgoing.length - 1];
+      if (typeof next !== "function") return;
+      this.#outgoing.pop();
+      next();
+    }
+  }
+  /** Runs the actions before the next row, and removes that row. */
+  take() {
+    this.runActions();
+    const message = this.#outgoing.pop();
+    if (message) {
+      this.rows -= 1;
+      this.#chars -= message.text.length;
+    }
+    return message;
+  }
+  clear() {
+    this.#incoming = [];
+    this.#outgoing = [];
+    this.rows = this.#chars = 0;
+  }
+  /** Resolves with the next entry, or the next call of `wake`. */
+  arrival() {
+    return (this.#arrival ??= Promise.withResolvers()).promise;
+  }
+  wake() {
+    this.#arrival?.resolve();
+    this.#arrival = void 0;
+  }
+};
+
+// src/time.ts
+var timeParameter = (time) => time instanceof Date ? time.toISOString() : time;
+function formatMicros(micros) {
+  const fraction = (BigInt(micros) % 1000n + 1000n) % 1000n;
+  return new Date(Number((BigInt(micros) - fraction) / 1000n)).toISOString().replace("Z", `${String(fraction).padStart(3, "0")}Z`);
+}
+function pinnedTime(time, micros) {
+  const text = timeParameter(time);
+  return micros === void 0 || text?.includes(":") ? text : formatMicros(micros);
+}
+
+// src/reader.ts
+var OPENING_BRACKET2 = 91;
+var StreamReader = class {
+  /** The filter as JSON text, with all acknowledged changes. */
+  where;
+  #columns;
+  #context;
+  #link;
+  #stream;
+  #greeting;
+  #nextOffset;
+  #snapshot;
+  /** A reader is paused while the queue is full, and absent while its pattern does not list the stream. */
+  #state = "connecting";
+  #change;
+  /** Whether the rows began with a snapshot. The cursor is then first stored once that is handled. */
+  #hasSnapshot = false;
+  #hasReplayed = false;
+  #lastErasure = 0;
+  constructor({ stream, where, columns }, context) {
+    this.#stream = stream;
+    this.where = where;
+    this.#columns = columns;
+    this.#context = context;
+    if (context.match === "later" && context.options.since === void 0) this.#nextOffset = 0;
+    this.#link = context.open({
+      query: () => this.#query(),
+      greeting: (greeting) => this.#onGreeting(greeting),
+      message: (text) => text.charCodeAt(0) === OPENING_BRACKET2 ? this.#onRow(text) : this.#onNotice(JSON.parse(text)),
+      disconnected: (error) => this.#onDisconnected(error),
+      closed: (error) => {
+        if (error === void 0) this.#change?.resolve(void 0);
+        else this.#change?.reject(error);
+        context.closed(error);
+      }
+    });
+    void this.#link.connect();
+  }
+  /** Whether further rows are expected. */
+  get isActive() {
+    return !this.#link.isClosed && this.#state !== "absent";
+  }
+  close() {
+    this.#link.close();
+  }
+  /** Stops reading a stream that has left its pattern. */
+  leave() {
+    this.#state = "absent";
+    this.#link.disconnect();
+    this.#change?.resolve(void 0);
+    this.#change = void 0;
+  }
+  /** Continues after `leave`, with the pattern's current filter. */
+  rejoin(where) {
+    if (this.#state !== "absent") return;
+    this.where = where;
+    this.#state = "paused";
+    this.#resume();
+  }
+  /** Requests a change after the last one has settled. Returns its offset, or undefined if the stream has ended. */
+  async change(text) {
+    if (!this.isActive) return void 0;
+    const { promise } = this.#change = { ...Promise.withResolvers(), text, isSent: false };
+    this.#resume();
+    this.#sendChange();
+    return promise;
+  }
+  #sendChange() {
+    if (this.#state !== "reading" || !this.#change || this.#change.isSent) return;
+    this.#change.isSent = true;
+    this.#link.send(this.#change.text);
+  }
+  #resume() {
+    if (this.#state !== "paused") return;
+    this.#state = "connecting";
+    void this.#link.connect();
+  }
+  async #query() {
+    const { options, cursor, wantsPosition } = this.#context, greeting = this.#greeting;
+    const { offset, since, until, last, snapshot, conflate, everyMs, onReplayEnd, onErasure } = options;
+    this.#state = "connecting";
+    if (this.#change) this.#change.isSent = false;
+    if (cursor && !greeting) {
+      const stored = await cursor.load();
+      if (!this.#greeting) this.#nextOffset = stored ?? this.#nextOffset;
+    }
+    return {
+      ...this.#nextOffset === void 0 ? { offset, since: timeParameter(since), last, snapshot } : { offset: this.#nextOffset },
+      // By event time, `since` selects rows at any offset, so it applies beside one.
+      ...greeting?.since !== void 0 && { since: pinnedTime(since, greeting.since) },
+      // A subscriber who asked only for new rows keeps that choice. Servers without event time refuse the parameter.
+      ...greeting?.time !== void 0 && (offset ?? since ?? last) === void 0 && { backfills: "false" },
+      until: pinnedTime(until, greeting?.until),
+      where: this.where,
+      columns: this.#columns?.join(),
+      conflate: conflate?.join(),
+      every_ms: everyMs,
+      control: [onReplayEnd && "replay_end", wantsPosition && "position", onErasure && "erasure"].filter(Boolean).join() || void 0
+    };
+  }
+  /** Returns true if the failure is retried whatever the options say. */
+  #onDisconnected(error) {
+    const { options, match } = this.#context;
+    this.#state = "connecting";
+    if (options.until !== void 0 && error instanceof ConnectionError && error.code === NORMAL_CLOSURE) this.close();
+    if (error instanceof NotReplayableError && error.reason.why === "not_durable" && match && this.#nextOffset === 0) {
+      this.#nextOffset = void 0;
+      return true;
+    }
+    return match !== void 0 && error instanceof NoSuchStreamError;
+  }
+  #onGreeting(greeting) {
+    const { snapshot, replay: replay2, end_offset } = this.#greeting = greeting;
+    this.#stream = greeting.stream;
+    this.#state = "reading";
+    this.#snapshot = snapshot?.rows ? { messages: [], rows: snapshot.rows, endOffset: snapshot.end_offset } : void 0;
+    if (!this.#snapshot) {
+      this.#nextOffset = snapshot?.end_offset ?? replay2?.[0] ?? end_offset ?? void 0;
+      if (this.#nextOffset !== void 0 && !this.#hasSnapshot) this.#context.cursor?.begin(this.#nextOffset);
+    }
+    this.#hasSnapshot ||= this.#snapshot !== void 0;
+    this.#context.greeted(greeting);
+    this.#sendChange();
+  }
+  /** Like the other handlers of messages, returns whether the reader has made progress. */
+  #onRow(text) {
+    const frame = parseJson(text), { queue } = this.#context;
+    const message = { stream: this.#stream, offset: frame[0], timestamp: frame[1], row: frame[2], text };
+    if (this.#snapshot) {
+      this.#snapshot.messages.push(message);
+      return this.#releaseIfComplete(this.#snapshot);
+    }
+    if (queue.hasRoomFor(text) || this.#change) {
+      queue.push(message);
+      if (message.offset !== null) this.#advance(message.offset + 1);
+    } else if (message.offset === null) {
+      throw new BufferFullError(`${queue.rows} rows are unconsumed, and a live-only stream cannot be resumed`);
+    } else {
+      this.#state = "paused";
+      this.#link.disconnect();
+      queue.defer(() => this.#resume());
+    }
+    return true;
+  }
+  #advance(offset) {
+    if (offset === null || offset <= (this.#nextOffset ?? 0)) return false;
+    const { queue, cursor } = this.#context;
+    this.#nextOffset = offset;
+    if (cursor) queue.defer(() => cursor.reach(offset));
+    return true;
+  }
+  #releaseIfComplete(snapshot) {
+    if (snapshot.messages.length < snapshot.rows) return false;
+    this.#snapshot = void 0;
+    for (const message of snapshot.messages) this.#context.queue.push(message);
+    this.#advance(snapshot.endOffset);
+    if (snapshot.where !== void 0) {
+      this.where = snapshot.where;
+      this.#change?.resolve(snapshot.endOffset);
+      this.#change = void 0;
+    }
+    return true;
+  }
+  #onNotice(notice) {
+    const { queue, options } = this.#context, stream = this.#stream;
+    switch (notice.control) {
+      case "position":
+        return this.#advance(notice.offset);
+      case "replay_end":
+        if (!this.#hasReplayed) queue.defer(() => options.onReplayEnd?.({ stream, endOffset: notice.end_offset }));
+        this.#hasReplayed = true;
+        return this.#advance(notice.end_offset);
+      case "erasure": {
+        const { offset, timestamp, erased } = notice;
+        if (offset <= this.#lastErasure) return false;
+        this.#lastErasure = offset;
+        queue.defer(() => options.onErasure?.({ stream, offset, timestamp, erased }));
+        return true;
+      }
+      case "changed":
+        this.#snapshot = { messages: [], rows: notice.snapshot_rows, endOffset: notice.offset, where: notice.where };
+        return this.#releaseIfComplete(this.#snapshot);
+      case "change_refused":
+        this.#change?.reject(new RejectedError(`change refused: ${notice.detail}`));
+        this.#change = void 0;
+        return false;
+      default:
+        return false;
+    }
+  }
+};
+
+// src/subscription.ts
+var BaseSubscription = class {
+  /** The latest greeting. */
+  greeting;
+  /** By stream name. */
+  readers = /* @__PURE__ */ new Map();
+  #options;
+  #api;
+  #queue;
+  #cursors = [];
+  /** Set once no further rows are received. */
+  #end;
+  #iterator = {
+    next: () => this.#next(),
+    return: () => this.#finish()
+  };
+  constructor(api, options) {
+    this.#api = api;
+    this.#options = options;
+    this.#queue = new MessageQueue(options);
+  }
+  [Symbol.asyncIterator]() {
+    return this.#iterator;
+  }
+  /** Stores the named cursor after the last row that the iteration has returned. */
+  async commit() {
+    if (this.#options.cursor === void 0) throw new TypeError("commit needs the cursor option");
+    this.#queue.runActions();
+    await Promise.all(this.#cursors.map((cursor) => cursor.commit()));
+  }
+  /** Ends the subscription and its iteration, discarding buffered rows. */
+  close() {
+    void this.#finish();
+  }
+  /** Whether no further rows are received. */
+  get hasEnded() {
+    return this.#end !== void 0;
+  }
+  /** Whether streams may still be added, so that the subscription outlasts its readers. */
+  get expectsStreams() {
+    return false;
+  }
+  read(selection, context) {
+    const options = this.#options, { cursor: name, autoCommit = true } = options;
+    const cursor = name === void 0 ? void 0 : new CursorWriter(this.#api, selection.stream, name, autoCommit, (error) => this.end(error));
+    const reader = new StreamReader(selection, {
+      ...context,
+      options,
+      cursor,
+      queue: this.#queue,
+      greeted: (greeting) => this.greeting = greeting,
+      closed: (error) => error === void 0 ? this.endIfComplete() : this.end(error)
+    });
+    if (cursor) this.#cursors.push(cursor);
+    this.readers.set(selection.stream, reader);
+    return reader;
+  }
+  endIfComplete() {
+    if (!this.hasEnded && !this.expectsStreams && ![...this.readers.values()].some((reader) => reader.isActive)) this.end();
+  }
+  /** Stops receiving. The iteration ends after the buffered rows, with `error` if there is one. */
+  end(error) {
+    if (this.#end) return;
+    this.#end = { error };
+    for (const reader of this.readers.values()) reader.close();
+    this.#queue.wake();
+  }
+  /** An asynchronous generator would cost several promises per row. */
+  async #next() {
+    try {
+      for (; ; ) {
+        if (this.#queue.rows) this.#options.signal?.throwIfAborted();
+        const value = this.#queue.take();
+        if (value) return { done: false, value };
+        if (this.#end?.error !== void 0) throw this.#end.error;
+        if (this.#end) return this.#finish();
+        await this.#queue.arrival();
+      }
+    } catch (error) {
+      await this.#finish();
+      throw error;
+    }
+  }
+  async #finish() {
+    this.end();
+    this.#end = { error: void 0 };
+    this.#queue.clear();
+    await Promise.allSettled(this.#cursors.map((cursor) => cursor.stop()));
+    return { done: true, value: void 0 };
+  }
+};
+var Subscription = class extends BaseSubscription {
+  constructor(url, options = {}) {
+    const address = socketUrl(url), where = encodeFilter(options.where);
+    super(new HttpApi(address, options.authorization), options);
+    const name = address.pathname.slice(address.pathname.lastIndexOf("/") + 1);
+    this.read({ stream: options.cursor === void 0 ? name : decodeURIComponent(name), where, columns: options.columns }, {
+      open: (handler) => new ReconnectingSocket(address, options, handler),
+      // The Python server, which is used without heartbeats, has no such notice.
+      wantsPosition: options.heartbeatS !== 0 && (where ?? options.since ?? options.cursor) !== void 0
+    });
+  }
+};
+function subscribe(url, options) {
+  return new Subscription(url, options);
+}
+
+// src/feed.ts
+var FeedSubscription = class extends BaseSubscription {
+  #multiplexer;
+  #options;
+  #selections;
+  /** The latest change. Each waits for the one before. */
+  #changing = Promise.resolve();
+  /** Use {@link Feed.subscribe}. */
+  constructor(multiplexer, api, selections, options) {
+    super(api, options);
+    this.#multiplexer = multiplexer;
+    this.#options = options;
+    this.#selections = selections.map((each) => ({ ...each, readers: /* @__PURE__ */ new Map(), started: Promise.withResolvers(), isChanging: false }));
+    for (const selection of this.#selections) {
+      if (selection.stream.endsWith("*")) {
+        this.#watch(selection);
+      } else {
+        this.#add(selection, selection.stream);
+        selection.started.resolve();
+      }
+    }
+  }
+  /**
+   * Changes the keys that `where` lists, which may be none at first. Returns the offset from which that applies, by stream name;
+   * it is null on a live-only stream. Buffered rows below that offset are still delivered.
+   * A refusal is a `RejectedError`, and leaves that stream as it was. The buffer's limits do not apply while a change is pending.
+   */
+  async change(change) {
+    const text = encodeChange(change, this.#selections);
+    const selections = this.#selections.filter(({ stream }) => stream === (change.stream ?? stream));
+    const changing = this.#changing.then(() => Promise.allSettled(selections.map((each) => this.#change(each, text))));
+    this.#changing = changing;
+    return Object.fromEntries((await changing).flatMap(valueOf));
+  }
+  get expectsStreams() {
+    const hasUntil = this.#options.until !== void 0;
+    return this.#selections.some(({ link, names }) => link && !link.isClosed && !(names && hasUntil));
+  }
+  end(error) {
+    super.end(error);
+    for (const { link, started } of this.#selections) {
+      link?.close();
+      started.resolve();
+    }
+  }
+  #add(selection, stream, match) {
+    const open = (handler) => this.#multiplexer.open(stream, this.#options, handler);
+    selection.readers.set(stream, this.read({ ...selection, stream }, { open, match, wantsPosition: true }));
+  }
+  #watch(pattern) {
+    pattern.link = this.#multiplexer.open(pattern.stream, this.#options, {
+      query: () => ({}),
+      greeting: () => this.end(new StreamcastError(`the broker took the pattern ${pattern.stream} for a stream`)),
+      message: (text) => {
+        const { control, names } = JSON.parse(text), match = pattern.names ? "later" : "initial";
+        if (control !== "streams") return false;
+        pattern.names = names;
+        this.#followNames(pattern, match);
+        pattern.started.resolve();
+        return false;
+      },
+      disconnected: () => false,
+      closed: (error) => this.end(error)
+    });
+    void pattern.link.connect();
+  }
+  /** Reads the streams that a pattern lists. During a change, new ones wait for the new filter. */
+  #followNames(pattern, match) {
+    if (this.hasEnded || !pattern.names) return;
+    const names = new Set(pattern.names.filter((name) => !name.endsWith("*")));
+    for (const [name, reader] of pattern.readers) if (!names.has(name)) reader.leave();
+    if (pattern.isChanging) return;
+    for (const name of names) {
+      if (this.readers.has(name)) pattern.readers.get(name)?.rejoin(pattern.where);
+      else this.#add(pattern, name, match);
+    }
+    this.endIfComplete();
+  }
+  async #change(selection, text) {
+    await selection.started.promise;
+    if (this.hasEnded) throw new StreamcastError("the subscription has ended");
+    let where;
+    const changeStream = async ([name, reader]) => {
+      const offset = await reader.change(text);
+      if (offset === void 0) return [];
+      where = reader.where;
+      return [[name, offset]];
+    };
+    selection.isChanging = true;
+    try {
+      const offsets = (await Promise.allSettled([...selection.readers].map(changeStream))).flatMap(valueOf);
+      if (where === void 0 && this.hasEnded) throw new StreamcastError("the subscription has ended");
+      where ??= applyChange(selection.where, text);
+      return offsets;
+    } finally {
+      selection.where = where ?? selection.where;
+      selection.isChanging = false;
+      this.#followNames(selection, "later");
+    }
+  }
+};
+function valueOf(result) {
+  if (result.status === "rejected") throw result.reason;
+  return result.value;
+}
+var Feed = class {
+  #multiplexer;
+  #api;
+  constructor(url, options = {}) {
+    const address = brokerUrl(url);
+    this.#multiplexer = new Multiplexer(address, options);
+    this.#api = new HttpApi(address, options.authorization);
+  }
+  /** True after `close`, an abort or a failure of the connection that is not retried. `subscribe` then throws. */
+  get isClosed() {
+    return this.#multiplexer.isClosed;
+  }
+  /**
+   * Subscribes to one or more streams or patterns, such as `"quotes.*"`. Rows of different streams arrive in no fixed order.
+   * A stream that matches a pattern only later is read from its first row, or from `since`.
+   */
+  subscribe(streams, options = {}) {
+    return new FeedSubscription(this.#multiplexer, this.#api, encodeSelections(streams, options), options);
+  }
+  /** Lists the caller's named cursors on a stream. */
+  cursors(stream) {
+    return requestCursors(this.#api, "GET", stream);
+  }
+  /** Creates or moves a named cursor. `offset` is that of the next row to read. */
+  async setCursor(stream, name, offset) {
+    await requestCursors(this.#api, "PUT", stream, name, offset);
+  }
+  async deleteCursor(stream, name) {
+    await requestCursors(this.#api, "DELETE", stream, name);
+  }
+  /** Closes the connection. Each subscription ends after its buffered rows. */
+  close() {
+    this.#multiplexer.close();
+  }
+};
+function connect(url, options) {
+  return new Feed(url, options);
+}
+
 // src/publisher.ts
+var MAX_SHARED_FRAME_CHARS = 256 << 10;
+var MAX_SHARING_BATCH_CHARS = 4096;
+var MIN_SHARING_BATCHES = 8;
+var SPLIT_PARTS = 16;
+var charsOf = (frame) => frame.reduce((chars, batch) => chars + batch.json.length + 1, 0);
 var Publisher = class {
   #options;
   #socket;
   /** Batches to be sent, including resends. */
   #queued = [];
   #inFlight = [];
-  /** Batches refused with `gap` because an earlier one was rejected. They are renumbered once nothing is in flight. */
+  /** The batches of a shared frame that failed, and those refused with `gap` behind a rejected one. They are renumbered once nothing is in flight. */
   #refused = [];
   #isConnected = false;
   #isDraining = false;
@@ -242,21 +1197,23 @@ var Publisher = class {
   #storedSeq;
   #sentSeq = 0;
   #error;
-  #unsettled = /* @__PURE__ */ new Set();
+  #maxSharedChars = MAX_SHARED_FRAME_CHARS;
+  #isSendScheduled = false;
+  /** The number of batches that have no result yet. */
+  #unsettled = 0;
+  /** For each call of `close`, the earlier batches that have no result yet. */
+  #closers = [];
   constructor(url, options = {}) {
     this.#options = options;
     this.#socket = new ReconnectingSocket(url, options, {
       query: () => ({ publish: "", publisher: options.publisherId }),
       greeting: (greeting) => this.#onGreeting(greeting),
       message: (text) => this.#onReply(JSON.parse(text)),
-      disconnected: (error) => {
-        this.#isConnected = false;
-        if (options.publisherId === void 0) this.#abandonInFlight(error);
-        else this.#queued = [...this.#refused.splice(0), ...this.#inFlight.splice(0), ...this.#queued];
-      },
+      disconnected: (error) => this.#onDisconnected(error),
       closed: (error) => {
         this.#error = error ?? new StreamcastError("the publisher is closed");
-        for (const batch of [this.#refused, this.#inFlight, this.#queued].flatMap((batches) => batches.splice(0))) batch.reject(this.#error);
+        this.#requeue();
+        this.#reject(this.#queued.splice(0), this.#error);
       }
     });
     void this.#socket.connect();
@@ -266,34 +1223,45 @@ var Publisher = class {
     return this.#socket.isClosed;
   }
   /** Publishes one row and returns its offset. */
-  async send(row) {
-    return (await this.sendMany([row]))[0];
+  send(row) {
+    return this.#submit("row", 1, () => stringifyJson(row) ?? "null");
   }
   /** Publishes the rows atomically and returns their offsets. */
   async sendMany(rows) {
-    return rows.length ? this.#submit(stringifyJson(rows), rows.length) : [];
+    if (!Array.isArray(rows)) throw new TypeError("sendMany takes an array");
+    return rows.length ? this.#submit("rows", rows.length, () => stringifyJson(rows).slice(1, -1)) : [];
   }
   /** Like `sendMany`, for the JSON text of a row or of an array of rows, which is sent unchanged. */
   async sendJson(json) {
     const value = JSON.parse(json);
-    return this.#submit(json, Array.isArray(value) ? value.length : 1);
+    return this.#submit("verbatim", Array.isArray(value) ? value.length : 1, () => json);
   }
   /** Waits until all earlier sends have succeeded or failed, then closes the connection. Use `signal` to close at once. */
   async close() {
-    await Promise.allSettled(this.#unsettled);
+    const awaited = /* @__PURE__ */ new Set([...this.#refused, ...this.#inFlight.flat(), ...this.#queued]);
+    if (awaited.size) await new Promise((resolve) => this.#closers.push({ awaited, resolve }));
     this.#socket.close();
   }
-  #submit(json, rows) {
-    const { maxPending = 1e4 } = this.#options;
-    if (this.isClosed) throw this.#error;
-    if (!rows) throw new RejectedError("rejected: the batch is empty");
-    if (this.#unsettled.size >= maxPending) throw new BufferFullError(`${maxPending} batches are unacknowledged`);
-    const result = new Promise((resolve, reject) => this.#queued.push({ json, rows, lastSeq: Infinity, resolve, reject }));
-    const forget = () => this.#unsettled.delete(result);
-    this.#unsettled.add(result);
-    result.then(forget, forget);
-    this.#sendQueued();
-    return result;
+  #submit(kind, rows, encode) {
+    return new Promise((resolve, reject) => {
+      const { maxPending = 1e4 } = this.#options, json = encode();
+      if (this.isClosed) throw this.#error;
+      if (!rows) throw new RejectedError("rejected: the batch is empty");
+      if (this.#unsettled >= maxPending) throw new BufferFullError(`${maxPending} batches are unacknowledged`);
+      const maxSharing = kind === "verbatim" || json.length > MAX_SHARING_BATCH_CHARS ? 1 : Infinity;
+      this.#queued.push({ kind, json, rows, lastSeq: Infinity, maxSharing, resolve, reject });
+      this.#unsettled += 1;
+      this.#scheduleSend();
+    });
+  }
+  /** Sends once the caller's synchronous code has finished, so that its sends can share a frame. */
+  #scheduleSend() {
+    if (this.#isSendScheduled) return;
+    this.#isSendScheduled = true;
+    queueMicrotask(() => {
+      this.#isSendScheduled = false;
+      this.#sendQueued();
+    });
   }
   #onGreeting({ publisher }) {
     if (publisher && this.#storedSeq !== void 0) {
@@ -314,186 +1282,299 @@ var Publisher = class {
     this.#isDraining = false;
   }
   #sendQueued() {
-    const { maxInFlight = 64, publisherId } = this.#options;
+    const { maxInFlight = 64, publisherId } = this.#options, isExactlyOnce = publisherId !== void 0;
     if (this.#isDraining && this.#isConnected && !this.#inFlight.length) this.#restartNumbering();
     while (this.#isConnected && !this.#isDraining && this.#queued.length && this.#inFlight.length < maxInFlight) {
-      const batch = this.#queued.shift();
-      this.#inFlight.push(batch);
-      if (publisherId !== void 0 && batch.lastSeq === Infinity) batch.lastSeq = this.#sentSeq += batch.rows;
-      this.#socket.send(publisherId === void 0 ? batch.json : `[${batch.lastSeq - batch.rows + 1},${batch.json}]`);
+      const mustWait = !isExactlyOnce && this.#inFlight.length > 0;
+      if (mustWait && (this.#inFlight[0].length > 1 || this.#countSharing(MIN_SHARING_BATCHES) > 1)) return;
+      const frame = this.#queued.splice(0, this.#countSharing(Infinity)), [first] = frame;
+      this.#inFlight.push(frame);
+      if (isExactlyOnce && first.lastSeq === Infinity) for (const batch of frame) batch.lastSeq = this.#sentSeq += batch.rows;
+      const json = first.kind === "verbatim" ? first.json : `[${frame.map((batch) => batch.json).join()}]`;
+      this.#socket.send(isExactlyOnce ? `[${first.lastSeq - first.rows + 1},${json}]` : json);
     }
   }
+  /** Returns the number of queued batches for the next frame, up to `limit`. Stored batches share none with new ones. */
+  #countSharing(limit) {
+    const isNew = this.#queued[0].lastSeq === Infinity;
+    let count = 0, chars = 0;
+    for (const { json, lastSeq, maxSharing } of this.#queued) {
+      limit = Math.min(limit, maxSharing);
+      chars += json.length + 1;
+      if (count >= limit || chars > this.#maxSharedChars || lastSeq === Infinity !== isNew) break;
+      count += 1;
+    }
+    return count < MIN_SHARING_BATCHES ? 1 : count;
+  }
+  /** Returns whether a batch got its result. */
   #onReply({ ok, error, detail, expected, got }) {
     const isExactlyOnce = this.#options.publisherId !== void 0;
-    const batch = this.#inFlight[0], message = `${error?.replaceAll("_", " ")}: ${detail}`;
+    const frame = this.#inFlight[0], { lastSeq } = frame.at(-1), message = `${error?.replaceAll("_", " ")}: ${detail}`;
+    if (!ok && error !== "gap") for (const batch of frame) batch.maxSharing = Math.ceil(frame.length / SPLIT_PARTS);
     if (error === "commit_failed" && isExactlyOnce) throw new CommitFailedError(message);
     if (error === "gap" && !this.#isDraining) throw new SequenceGapError(`the broker expected sequence number ${expected}, got ${got}`);
     this.#inFlight.shift();
-    if (ok || batch.lastSeq <= this.#storedSeq) {
-      if (isExactlyOnce) this.#storedSeq = Math.max(this.#storedSeq, batch.lastSeq);
-      batch.resolve(ok ?? Array(batch.rows).fill(null));
-    } else if (error === "gap") {
-      this.#refused.push(batch);
-    } else {
-      this.#isDraining = isExactlyOnce;
-      batch.reject(error === "commit_failed" ? new CommitFailedError(message) : new RejectedError(message));
+    this.#scheduleSend();
+    if (ok || lastSeq <= this.#storedSeq) {
+      if (isExactlyOnce) this.#storedSeq = Math.max(this.#storedSeq, lastSeq);
+      this.#resolve(frame, ok);
+      return true;
     }
-    this.#sendQueued();
+    this.#isDraining = isExactlyOnce || frame.length > 1;
+    if (error === "gap" || frame.length > 1) {
+      this.#refused = this.#refused.concat(frame);
+      return false;
+    }
+    this.#reject(frame, error === "commit_failed" ? new CommitFailedError(message) : new RejectedError(message));
+    return true;
   }
-  #abandonInFlight(cause) {
-    const message = `not acknowledged: ${cause instanceof Error ? cause.message : cause}`;
-    for (const batch of this.#inFlight.splice(0)) batch.reject(new UnacknowledgedError(message, { cause }));
+  /** Returns true if the failure is retried whatever the options say. */
+  #onDisconnected(error) {
+    this.#isConnected = false;
+    const isTooBig = error instanceof ConnectionError && error.code === MESSAGE_TOO_BIG;
+    const longest = isTooBig ? this.#inFlight.toSorted((one, other) => charsOf(other) - charsOf(one)).at(0) : void 0;
+    const canSplit = longest !== void 0 && longest.length > 1;
+    if (canSplit) this.#maxSharedChars = charsOf(longest) / 4;
+    if (this.#options.publisherId === void 0 && !canSplit) {
+      const message = `not acknowledged: ${error instanceof Error ? error.message : error}`;
+      this.#reject(this.#inFlight.splice(0).flat(), new UnacknowledgedError(message, { cause: error }));
+    }
+    this.#requeue();
+    return canSplit;
+  }
+  #requeue() {
+    this.#queued = [...this.#refused.splice(0), ...this.#inFlight.splice(0).flat(), ...this.#queued];
+  }
+  /** `offsets` is undefined if the broker no longer remembers them. */
+  #resolve(frame, offsets) {
+    let start = 0;
+    for (const { kind, rows, resolve } of frame) {
+      resolve(kind === "row" ? offsets?.[start] ?? null : offsets?.slice(start, start + rows) ?? Array(rows).fill(null));
+      start += rows;
+    }
+    this.#forget(frame);
+  }
+  #reject(batches, error) {
+    for (const batch of batches) batch.reject(error);
+    this.#forget(batches);
+  }
+  #forget(settled) {
+    this.#unsettled -= settled.length;
+    for (const { awaited, resolve } of this.#closers) {
+      for (const batch of settled) awaited.delete(batch);
+      if (!awaited.size) resolve();
+    }
   }
 };
 function publish(url, options) {
   return new Publisher(url, options);
 }
 
-// src/subscription.ts
-var timeParameter = (time) => time instanceof Date ? time.toISOString() : time;
-function formatMicros(micros) {
-  const fraction = (BigInt(micros) % 1000n + 1000n) % 1000n;
-  return new Date(Number((BigInt(micros) - fraction) / 1000n)).toISOString().replace("Z", `${String(fraction).padStart(3, "0")}Z`);
+// src/lines.ts
+var LineReader = class {
+  #reader;
+  #decoder = new TextDecoder();
+  #lines = [];
+  #index = 0;
+  #incomplete = "";
+  constructor(body) {
+    this.#reader = body.getReader();
+  }
+  /** The next line, or undefined if that needs `fill`. */
+  get line() {
+    return this.#lines[this.#index];
+  }
+  advance() {
+    this.#index += 1;
+  }
+  /** Reads until there is a line. Returns false at the end of the body. */
+  async fill() {
+    while (this.line === void 0) {
+      const { done, value } = await this.#reader.read().catch((cause) => Promise.reject(interrupted(cause)));
+      if (done) return false;
+      this.#lines = this.#decoder.decode(value, { stream: true }).split("\n");
+      this.#lines[0] = this.#incomplete + this.#lines[0];
+      this.#incomplete = this.#lines.pop();
+      this.#index = 0;
+    }
+    return true;
+  }
+};
+
+// src/replay.ts
+var END = '{"end":true}';
+var MAX_TIMER_MS = 2 ** 31 - 1;
+var LINE_START = /^\[("[^"\\]*(?:\\.[^"\\]*)*"),([^,]+),/;
+function sleep(delayMs, signal) {
+  const { promise, resolve } = Promise.withResolvers();
+  const wake = () => {
+    clearTimeout(timer);
+    signal.removeEventListener("abort", wake);
+    resolve();
+  };
+  const timer = setTimeout(wake, signal.aborted ? 0 : Math.min(Math.ceil(delayMs), MAX_TIMER_MS));
+  signal.addEventListener("abort", wake);
+  return promise;
 }
-function pinnedTime(time, micros) {
-  const text = timeParameter(time);
-  return micros === void 0 || text?.includes(":") ? text : formatMicros(micros);
-}
-var Subscription = class {
-  /** The greeting of the latest connection. */
-  greeting;
+var MergedReplay = class {
+  #api;
   #options;
-  #socket;
+  #selections;
+  #backoff;
+  #end = new AbortController();
+  #signal;
   #iterator = this.#messages();
-  #nextOffset;
-  /** The rows of an incomplete snapshot. They are withheld because a snapshot cannot be resumed, only requested again. */
-  #snapshot;
-  #buffer = [];
-  #bufferedRows = 0;
-  #bufferedChars = 0;
-  #isPaused = false;
-  #isCancelled = false;
-  #error;
-  #wake;
-  constructor(url, options = {}) {
+  #request;
+  #isResolved = false;
+  #response;
+  /** The latest request, until it has its answer. Each waits for the one before, and no row is delivered meanwhile. */
+  #requesting;
+  #last;
+  /** When the first row was delivered, and its event time, both in milliseconds. */
+  #origin;
+  constructor(url, streams, options = {}) {
+    if (!((options.speed ?? 1) > 0)) throw new RangeError("speed must be positive");
+    this.#api = new HttpApi(brokerUrl(url), options.authorization);
     this.#options = options;
-    this.#socket = new ReconnectingSocket(url, options, {
-      query: () => this.#query(),
-      greeting: (greeting) => this.#onGreeting(greeting),
-      message: (text) => this.#onMessage(text),
-      disconnected: (error) => {
-        if (options.until !== void 0 && error instanceof ConnectionError && error.code === NORMAL_CLOSURE) this.#socket.close();
-      },
-      closed: (error) => {
-        this.#error = error;
-        this.#wake?.();
-      }
-    });
-    void this.#socket.connect();
+    this.#selections = encodeSelections(streams, options);
+    this.#request = { streams: this.#selections, since: timeParameter(options.since), until: timeParameter(options.until) };
+    this.#backoff = new Backoff(options);
+    this.#signal = AbortSignal.any([this.#end.signal, options.signal ?? []].flat());
+  }
+  /** The place of the last delivered row, for the option `after`. */
+  get cursor() {
+    return this.#last ? `${this.#last.time}/${this.#last.message.stream}/${this.#last.message.offset}` : this.#options.after;
   }
   [Symbol.asyncIterator]() {
     return this.#iterator;
   }
-  /** Closes the connection and ends the iteration, discarding buffered rows. */
+  /** Changes the keys from the next row on. After a refusal, the replay continues as before. */
+  async change(change) {
+    const text = encodeChange(change, this.#selections), { stream: only = "*" } = change;
+    const isNamed = (name) => this.#selections.some(({ stream }) => stream === name);
+    const matches = (name) => name.startsWith(only.slice(0, -1)) && !isNamed(name);
+    const isChanged = (name) => change.stream === void 0 || (only.endsWith("*") ? matches(name) : name === only);
+    await this.#inTurn(async () => {
+      if (!this.#isResolved) await this.#open(this.#request);
+      const streams = this.#request.streams.map((each) => isChanged(each.stream) ? { ...each, change: text } : each);
+      await this.#open({ ...this.#request, streams });
+    });
+  }
+  /** Ends the iteration. */
   close() {
-    this.#isCancelled = true;
-    this.#socket.close();
+    this.#end.abort(new StreamcastError("the replay is closed"));
+  }
+  #inTurn(request) {
+    const result = (this.#requesting ?? Promise.resolve()).then(request);
+    const settled = Promise.allSettled([result]).then(() => this.#requesting === settled && (this.#requesting = void 0));
+    this.#requesting = settled;
+    return result;
+  }
+  /** Replaces the response by one that continues after the last row. */
+  async #open(request) {
+    const body = stringifyJson({ replay: { ...request, after: this.cursor, mayStopEarly: true }, format: "ndjson" });
+    this.#dropResponse();
+    for (; ; ) {
+      const controller = new AbortController();
+      try {
+        const response = await this.#api.request("POST", "v1/query", AbortSignal.any([this.#signal, controller.signal]), body);
+        const lines = new LineReader(response.body);
+        if (!await lines.fill()) throw new ConnectionError("the response is empty");
+        const { replay: resolved } = parseJson(lines.line);
+        if (!resolved) throw responseError(response.status, lines.line);
+        lines.advance();
+        [this.#request, this.#isResolved, this.#response] = [resolved, true, { lines, controller, hasRows: false }];
+        return;
+      } catch (error) {
+        controller.abort();
+        this.#signal.throwIfAborted();
+        await sleep(this.#backoff.delayAfter(error), this.#signal);
+      }
+    }
+  }
+  #dropResponse() {
+    this.#response?.controller.abort();
+    this.#response = void 0;
   }
   async *#messages() {
     try {
-      while (!this.#isCancelled) {
-        if (this.#buffer.length) {
-          for (const message of this.#buffer.splice(0)) {
-            if (this.#isCancelled) return;
-            this.#options.signal?.throwIfAborted();
-            this.#bufferedRows -= 1;
-            this.#bufferedChars -= message.text.length;
-            yield message;
-          }
-        } else if (this.#socket.isClosed) {
-          if (this.#error !== void 0) throw this.#error;
+      while (!this.#end.signal.aborted) {
+        this.#options.signal?.throwIfAborted();
+        const response = this.#response, line = response?.lines.line, start = line?.match(LINE_START);
+        if (this.#requesting) {
+          await this.#requesting;
+        } else if (!response) {
+          await this.#inTurn(() => this.#open(this.#request));
+        } else if (line === END) {
           return;
-        } else if (this.#isPaused) {
-          this.#isPaused = false;
-          void this.#socket.connect();
+        } else if (!line || !start) {
+          await this.#readOn(response);
+        } else if (this.#options.speed !== void 0 && this.#delayOf(start[2]) > 0) {
+          await sleep(this.#delayOf(start[2]), AbortSignal.any([this.#signal, response.controller.signal]));
         } else {
-          await new Promise((resolve) => this.#wake = resolve);
+          const text = line.slice(start[0].length, -1), [offset, timestamp, row] = parseJson(text);
+          const message = { stream: JSON.parse(start[1]), offset, timestamp, row, text };
+          response.lines.advance();
+          response.hasRows = true;
+          this.#backoff.reset();
+          this.#last = { time: start[2], message };
+          yield message;
         }
       }
+    } catch (error) {
+      if (!this.#end.signal.aborted) throw error;
     } finally {
       this.close();
     }
   }
-  #query() {
-    const { offset, since, until, last, snapshot, where, columns, conflate, everyMs } = this.#options;
-    return {
-      ...this.#nextOffset === void 0 ? { offset, since: timeParameter(since), last, snapshot } : { offset: this.#nextOffset },
-      // By event time, `since` selects rows at any offset, so it applies beside one.
-      ...this.greeting?.since !== void 0 && { since: pinnedTime(since, this.greeting.since) },
-      // A subscriber who asked only for new rows keeps that choice. Servers without event time refuse the parameter.
-      ...this.greeting?.time !== void 0 && (offset ?? since ?? last) === void 0 && { backfills: "false" },
-      until: pinnedTime(until, this.greeting?.until),
-      where: typeof where === "object" ? stringifyJson(where) : where,
-      columns: columns?.join(),
-      conflate: conflate?.join(),
-      every_ms: everyMs
-    };
+  /** Returns the time until a row with the given event time is due. */
+  #delayOf(timeNs) {
+    if (timeNs === "null") return 0;
+    const time = Number(timeNs) / 1e6, now = performance.now();
+    this.#origin ??= { deliveredAt: now, time };
+    return this.#origin.deliveredAt + (time - this.#origin.time) / this.#options.speed - now;
   }
-  #onGreeting(greeting) {
-    this.greeting = greeting;
-    this.#snapshot = greeting.snapshot?.rows ? [] : void 0;
-    if (!this.#snapshot) this.#nextOffset = greeting.snapshot?.end_offset ?? greeting.replay?.[0] ?? greeting.end_offset ?? void 0;
-  }
-  #onMessage(text) {
-    const [offset, timestamp, row] = parseJson(text);
-    const message = { offset, timestamp, row, text };
-    if (this.#snapshot) {
-      const { rows, end_offset } = this.greeting.snapshot;
-      if (this.#snapshot.push(message) < rows) return;
-      this.#snapshot.forEach((each) => this.#enqueue(each));
-      this.#snapshot = void 0;
-      this.#nextOffset = end_offset;
-      return;
+  /** Waits for more lines, or handles the end of a response that lacks the end marker. */
+  async #readOn(response) {
+    try {
+      if (response.lines.line !== void 0) throw responseError(200, response.lines.line);
+      if (await response.lines.fill()) return;
+      if (!response.hasRows) throw new ConnectionError("the response has no end marker");
+      if (response === this.#response) this.#dropResponse();
+    } catch (error) {
+      if (response !== this.#response || this.#signal.aborted) return;
+      this.#dropResponse();
+      if (error instanceof RequestError && error.code === "query_timeout" && response.hasRows) return;
+      await sleep(this.#backoff.delayAfter(error), this.#signal);
     }
-    const { maxBufferedRows = 1e4, maxBufferedChars = 32 << 20 } = this.#options;
-    if (this.#bufferedRows && (this.#bufferedRows >= maxBufferedRows || this.#bufferedChars + text.length > maxBufferedChars)) {
-      if (offset === null) throw new BufferFullError(`${this.#bufferedRows} rows are unconsumed, and a live-only stream cannot be resumed`);
-      this.#isPaused = true;
-      this.#socket.disconnect();
-      return;
-    }
-    if (offset !== null) this.#nextOffset = offset + 1;
-    this.#enqueue(message);
-  }
-  #enqueue(message) {
-    this.#buffer.push(message);
-    this.#bufferedRows += 1;
-    this.#bufferedChars += message.text.length;
-    this.#wake?.();
-    this.#wake = void 0;
   }
 };
-function subscribe(url, options) {
-  return new Subscription(url, options);
+function replay(url, streams, options) {
+  return new MergedReplay(url, streams, options);
 }
 export {
   AuthenticationError,
   BufferFullError,
   CommitFailedError,
   ConnectionError,
+  Feed,
+  MergedReplay,
   NoSuchStreamError,
   NotReplayableError,
   Publisher,
   RejectedError,
+  RequestError,
   SequenceGapError,
   StreamChangedError,
   StreamcastError,
   Subscription,
   SupersededError,
   UnacknowledgedError,
+  connect,
   isRetryable,
   parseJson,
   publish,
+  replay,
   stringifyJson,
   subscribe
 };

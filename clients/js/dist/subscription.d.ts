@@ -1,52 +1,40 @@
+import { type EncodedSelection } from "./filter.js";
+import { HttpApi } from "./http.js";
+import { type Message } from "./queue.js";
+import { type ReadOptions, type ReaderContext, StreamReader } from "./reader.js";
 import { type ConnectionOptions, type Greeting } from "./socket.js";
-/** Give at most one of `offset`, `since`, `last` and `snapshot`. Without any, the subscription starts with the next new row. */
-export interface SubscribeOptions extends ConnectionOptions {
-    /** First offset to receive; 0 is the earliest available row. */
-    offset?: number;
-    /** A `Date`, an RFC 3339 time, or a duration before now such as `"5m"`. */
-    since?: Date | string;
-    /** Ends the iteration after all rows before this time. */
-    until?: Date | string;
-    /** Starts this many rows back. */
-    last?: number;
-    /** Starts with the latest row of each key. The stream needs a `key`. */
-    snapshot?: "latest";
-    /** A filter such as `{ symbol: ["A", "B"], price: { gte: 10 } }`, or its JSON text. */
-    where?: Record<string, unknown> | string;
-    /** Receives only these columns. */
-    columns?: string[];
-    /** Receives only the latest row per value of these columns, about once per `everyMs`. */
-    conflate?: string[];
-    everyMs?: number;
-    /** Limits on unconsumed rows; default 10,000 rows and 32 Mi characters. A snapshot is always buffered whole. */
-    maxBufferedRows?: number;
-    maxBufferedChars?: number;
-}
-/** A received row. */
-export interface Message<Row = Record<string, unknown>> {
-    /** Null on a live-only stream. */
-    offset: number | null;
-    /** When the broker accepted the row, in microseconds since the Unix epoch. */
-    timestamp: number;
-    /** Integers beyond `Number.MAX_SAFE_INTEGER` are `bigint`s. */
-    row: Row;
-    /** The frame as received: `[offset, timestamp, row]`. */
-    text: string;
+export interface SubscribeOptions extends ReadOptions, ConnectionOptions {
 }
 /**
- * The rows of a stream, for one `for await` loop. Leaving the loop closes the subscription.
+ * The rows of one or more streams, for one `for await` loop. Leaving the loop closes the subscription.
  *
- * On a durable stream, rows arrive once each and in order, across reconnects. A failure is thrown after the rows that preceded it.
- * A WebSocket cannot be paused, so a full buffer closes the connection, which resumes once the buffer is empty.
+ * The rows of a durable stream arrive once each and in order, across reconnects. A failure is thrown after the rows that preceded it.
+ * A WebSocket cannot be paused, so a full buffer ends the request to the broker, which resumes once the buffer is empty.
  */
-export declare class Subscription<Row = Record<string, unknown>> implements AsyncIterable<Message<Row>> {
+export declare abstract class BaseSubscription<Row> implements AsyncIterable<Message<Row>> {
     #private;
-    /** The greeting of the latest connection. */
+    /** The latest greeting. */
     greeting: Greeting | undefined;
-    constructor(url: string | URL, options?: SubscribeOptions);
+    /** By stream name. */
+    protected readonly readers: Map<string, StreamReader<Row>>;
+    protected constructor(api: HttpApi, options: SubscribeOptions);
     [Symbol.asyncIterator](): AsyncIterator<Message<Row>, void>;
-    /** Closes the connection and ends the iteration, discarding buffered rows. */
+    /** Stores the named cursor after the last row that the iteration has returned. */
+    commit(): Promise<void>;
+    /** Ends the subscription and its iteration, discarding buffered rows. */
     close(): void;
+    /** Whether no further rows are received. */
+    protected get hasEnded(): boolean;
+    /** Whether streams may still be added, so that the subscription outlasts its readers. */
+    protected get expectsStreams(): boolean;
+    protected read(selection: EncodedSelection, context: Pick<ReaderContext<Row>, "open" | "wantsPosition" | "match">): StreamReader<Row>;
+    protected endIfComplete(): void;
+    /** Stops receiving. The iteration ends after the buffered rows, with `error` if there is one. */
+    protected end(error?: unknown): void;
+}
+/** A subscription to one stream, on a connection of its own. */
+export declare class Subscription<Row = Record<string, unknown>> extends BaseSubscription<Row> {
+    constructor(url: string | URL, options?: SubscribeOptions);
 }
 /** Subscribes to the stream at `url`, such as `ws://127.0.0.1:8765/trades`. In a page, the URL may be relative. */
 export declare function subscribe<Row = Record<string, unknown>>(url: string | URL, options?: SubscribeOptions): Subscription<Row>;

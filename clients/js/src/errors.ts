@@ -18,7 +18,7 @@ export class ConnectionError extends StreamcastError {
   }
 }
 
-/** The credentials were refused (`code` is the HTTP status), or have expired (4401). */
+/** The credentials were refused (`code` is the HTTP status), have expired (4401), or lack a grant (4403). */
 export class AuthenticationError extends ConnectionError {}
 /** The stream is unknown or stopped (4404). */
 export class NoSuchStreamError extends ConnectionError {}
@@ -35,7 +35,7 @@ export class StreamChangedError extends StreamcastError {
 }
 /** A publisher's queue is full, or the consumer of a live-only stream fell behind by the whole buffer. */
 export class BufferFullError extends StreamcastError {}
-/** The batch is malformed, or violates the schema or the validator. None of its rows was stored. */
+/** The batch is malformed, or violates the schema or the validator. None of its rows was stored. Also a refused change of keys. */
 export class RejectedError extends StreamcastError {}
 /** The broker could not write the batch. Sending it again may succeed. */
 export class CommitFailedError extends StreamcastError {}
@@ -43,11 +43,18 @@ export class CommitFailedError extends StreamcastError {}
 export class SequenceGapError extends StreamcastError {}
 /** The connection ended after the batch was sent, so it may or may not be stored. `cause` is the reason. */
 export class UnacknowledgedError extends StreamcastError {}
+/** The broker refused an HTTP request, for a cursor or a merged replay. */
+export class RequestError extends StreamcastError {
+  /** `code` is the broker's error code, such as `query_timeout`. */
+  constructor(message: string, readonly status: number, readonly code: string | undefined) {
+    super(message);
+  }
+}
 
-export const NORMAL_CLOSURE = 1000;
+export const NORMAL_CLOSURE = 1000, MESSAGE_TOO_BIG = 1009, CREDENTIALS_EXPIRED = 4401;
 const RETRYABLE_CODES = new Set([NORMAL_CLOSURE, 1001, 1005, 1006, 1011, 1012, 1013, 1014, 1015, 4401, 4429]);
 const CLOSE_ERRORS: Record<number, typeof ConnectionError> = {
-  4401: AuthenticationError, 4404: NoSuchStreamError, 4409: SupersededError, 4416: NotReplayableError,
+  4401: AuthenticationError, 4403: AuthenticationError, 4404: NoSuchStreamError, 4409: SupersededError, 4416: NotReplayableError,
 };
 
 /** Whether a new connection can succeed after `error`. Expired credentials are retried, because each attempt gets a new ticket. */

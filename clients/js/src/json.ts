@@ -1,6 +1,8 @@
 // JSON that keeps 64-bit integers exact.
 
 const MAY_HOLD_LARGE_INTEGER = /(?:^|[:,[])\s*-?(?:\d{17}|9\d{15})/;
+/** Deeper values, which may be circular, take the slow path. */
+const MAX_CHECKED_DEPTH = 4;
 const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 
 /** Like `JSON.parse`, but returns integers beyond `Number.MAX_SAFE_INTEGER` as exact `bigint`s. */
@@ -17,11 +19,22 @@ export function parseJson(text: string): any {
   return merge(rounded, JSON.parse(text.replace(STRING_OR_NUMBER, quote)));
 }
 
+/** Whether `JSON.stringify` is exact for `value`. It is several times faster without a replacer. */
+function isOrdinary(value: any, depth: number): boolean {
+  if (typeof value === "number") return Math.abs(value) <= Number.MAX_SAFE_INTEGER;
+  if (typeof value !== "object" || value === null) return typeof value !== "bigint";
+  if (depth === 0 || (value.toJSON !== undefined && !(value instanceof Date))) return false;
+  if (Array.isArray(value)) return value.every((item) => isOrdinary(item, depth - 1));
+  for (const key in value) if (!isOrdinary(value[key], depth - 1)) return false;
+  return true;
+}
+
 /**
  * Like `JSON.stringify`, but writes `bigint`s as integers, and throws a `TypeError` for NaN and infinities instead of writing null.
  * A `number` beyond `Number.MAX_SAFE_INTEGER` gets an exponent, so that it is read as a double and not as a rounded integer.
  */
 export function stringifyJson(value: unknown): string {
+  if (isOrdinary(value, MAX_CHECKED_DEPTH)) return JSON.stringify(value);
   let marker = "";
   const text = JSON.stringify(value, (key, member) => {
     if (typeof member === "number" && !Number.isFinite(member)) throw new TypeError(`${key} is ${member}, which JSON cannot represent`);

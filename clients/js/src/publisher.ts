@@ -1,29 +1,51 @@
 // The pipelining publisher.
 
-import { BufferFullError, CommitFailedError, RejectedError, SequenceGapError, StreamcastError, SupersededError, UnacknowledgedError } from "./errors.js";
+import {
+  BufferFullError, CommitFailedError, ConnectionError, MESSAGE_TOO_BIG, RejectedError, SequenceGapError, StreamcastError, SupersededError,
+  UnacknowledgedError,
+} from "./errors.js";
 import { stringifyJson } from "./json.js";
 import { type ConnectionOptions, type Greeting, ReconnectingSocket } from "./socket.js";
+
+/** A shared frame of this length fits the broker's default limit of 1 MiB, at three bytes per character. */
+const MAX_SHARED_FRAME_CHARS = 256 << 10;
+/** Longer or fewer batches gain little from sharing a frame. */
+const MAX_SHARING_BATCH_CHARS = 4096, MIN_SHARING_BATCHES = 8;
+/** A shared frame that fails is sent again in this many parts, until the batch at fault has a frame of its own. */
+const SPLIT_PARTS = 16;
 
 export interface PublishOptions extends ConnectionOptions {
   /** Publishes exactly once under this id, resending after a reconnect. The stream needs `exactly_once = true`. */
   publisherId?: string;
-  /** Limit on batches that were sent but not yet acknowledged; default 64. */
+  /** Limit on frames that were sent but not yet acknowledged; default 64. */
   maxInFlight?: number;
   /** Limit on all unacknowledged batches; default 10,000. Beyond it, sends fail with {@link BufferFullError}. */
   maxPending?: number;
 }
 
+/** The rows of one call. */
 interface PendingBatch {
+  kind: "row" | "rows" | "verbatim";
+  /** The rows without the enclosing brackets, unless the text is verbatim. */
   json: string;
   rows: number;
   /** Sequence number of the last row, as last sent. */
   lastSeq: number;
-  resolve(offsets: (number | null)[]): void;
+  /** The most batches in a frame with this one. */
+  maxSharing: number;
+  /** Takes one offset if the kind is `row`, and otherwise an array. */
+  resolve(result: any): void;
   reject(error: unknown): void;
 }
 
+/** The batches of one frame. */
+type Frame = PendingBatch[];
+
+const charsOf = (frame: Frame) => frame.reduce((chars, batch) => chars + batch.json.length + 1, 0);
+
 /**
  * Publishes rows in call order. Calls that are not awaited one by one are pipelined, and wait while the connection is down.
+ * Many small ones share a frame. Each still has its own result, and a rejected one does not fail the others.
  *
  * A send resolves once its rows are durable. An offset is null on a live-only stream, and for a resent row whose offset the
  * broker no longer remembers. Without a `publisherId`, a lost connection fails the batches in flight with {@link UnacknowledgedError}.
@@ -33,8 +55,8 @@ export class Publisher<Row extends object = Record<string, unknown>> {
   readonly #socket: ReconnectingSocket;
   /** Batches to be sent, including resends. */
   #queued: PendingBatch[] = [];
-  #inFlight: PendingBatch[] = [];
-  /** Batches refused with `gap` because an earlier one was rejected. They are renumbered once nothing is in flight. */
+  #inFlight: Frame[] = [];
+  /** The batches of a shared frame that failed, and those refused with `gap` behind a rejected one. They are renumbered once nothing is in flight. */
   #refused: PendingBatch[] = [];
   #isConnected = false;
   #isDraining = false;
@@ -42,7 +64,12 @@ export class Publisher<Row extends object = Record<string, unknown>> {
   #storedSeq: number | undefined;
   #sentSeq = 0;
   #error: unknown;
-  readonly #unsettled = new Set<Promise<unknown>>();
+  #maxSharedChars = MAX_SHARED_FRAME_CHARS;
+  #isSendScheduled = false;
+  /** The number of batches that have no result yet. */
+  #unsettled = 0;
+  /** For each call of `close`, the earlier batches that have no result yet. */
+  readonly #closers: { awaited: Set<PendingBatch>; resolve(): void }[] = [];
 
   constructor(url: string | URL, options: PublishOptions = {}) {
     this.#options = options;
@@ -50,14 +77,11 @@ export class Publisher<Row extends object = Record<string, unknown>> {
       query: () => ({ publish: "", publisher: options.publisherId }),
       greeting: (greeting) => this.#onGreeting(greeting),
       message: (text) => this.#onReply(JSON.parse(text)),
-      disconnected: (error) => {
-        this.#isConnected = false;
-        if (options.publisherId === undefined) this.#abandonInFlight(error);
-        else this.#queued = [...this.#refused.splice(0), ...this.#inFlight.splice(0), ...this.#queued];
-      },
+      disconnected: (error) => this.#onDisconnected(error),
       closed: (error) => {
         this.#error = error ?? new StreamcastError("the publisher is closed");
-        for (const batch of [this.#refused, this.#inFlight, this.#queued].flatMap((batches) => batches.splice(0))) batch.reject(this.#error);
+        this.#requeue();
+        this.#reject(this.#queued.splice(0), this.#error);
       },
     });
     void this.#socket.connect();
@@ -69,38 +93,50 @@ export class Publisher<Row extends object = Record<string, unknown>> {
   }
 
   /** Publishes one row and returns its offset. */
-  async send(row: Row): Promise<number | null> {
-    return (await this.sendMany([row]))[0];
+  send(row: Row): Promise<number | null> {
+    return this.#submit("row", 1, () => stringifyJson(row) ?? "null");
   }
 
   /** Publishes the rows atomically and returns their offsets. */
   async sendMany(rows: readonly Row[]): Promise<(number | null)[]> {
-    return rows.length ? this.#submit(stringifyJson(rows), rows.length) : [];
+    if (!Array.isArray(rows)) throw new TypeError("sendMany takes an array");
+    return rows.length ? this.#submit("rows", rows.length, () => stringifyJson(rows).slice(1, -1)) : [];
   }
 
   /** Like `sendMany`, for the JSON text of a row or of an array of rows, which is sent unchanged. */
   async sendJson(json: string): Promise<(number | null)[]> {
     const value = JSON.parse(json);
-    return this.#submit(json, Array.isArray(value) ? value.length : 1);
+    return this.#submit("verbatim", Array.isArray(value) ? value.length : 1, () => json);
   }
 
   /** Waits until all earlier sends have succeeded or failed, then closes the connection. Use `signal` to close at once. */
   async close(): Promise<void> {
-    await Promise.allSettled(this.#unsettled);
+    const awaited = new Set([...this.#refused, ...this.#inFlight.flat(), ...this.#queued]);
+    if (awaited.size) await new Promise<void>((resolve) => this.#closers.push({ awaited, resolve }));
     this.#socket.close();
   }
 
-  #submit(json: string, rows: number): Promise<(number | null)[]> {
-    const { maxPending = 10_000 } = this.#options;
-    if (this.isClosed) throw this.#error;
-    if (!rows) throw new RejectedError("rejected: the batch is empty");
-    if (this.#unsettled.size >= maxPending) throw new BufferFullError(`${maxPending} batches are unacknowledged`);
-    const result = new Promise<(number | null)[]>((resolve, reject) => this.#queued.push({ json, rows, lastSeq: Infinity, resolve, reject }));
-    const forget = () => this.#unsettled.delete(result);
-    this.#unsettled.add(result);
-    result.then(forget, forget);
-    this.#sendQueued();
-    return result;
+  #submit<Result>(kind: PendingBatch["kind"], rows: number, encode: () => string): Promise<Result> {
+    return new Promise((resolve, reject) => {
+      const { maxPending = 10_000 } = this.#options, json = encode();
+      if (this.isClosed) throw this.#error;
+      if (!rows) throw new RejectedError("rejected: the batch is empty");
+      if (this.#unsettled >= maxPending) throw new BufferFullError(`${maxPending} batches are unacknowledged`);
+      const maxSharing = kind === "verbatim" || json.length > MAX_SHARING_BATCH_CHARS ? 1 : Infinity;
+      this.#queued.push({ kind, json, rows, lastSeq: Infinity, maxSharing, resolve, reject });
+      this.#unsettled += 1;
+      this.#scheduleSend();
+    });
+  }
+
+  /** Sends once the caller's synchronous code has finished, so that its sends can share a frame. */
+  #scheduleSend(): void {
+    if (this.#isSendScheduled) return;
+    this.#isSendScheduled = true;
+    queueMicrotask(() => {
+      this.#isSendScheduled = false;
+      this.#sendQueued();
+    });
   }
 
   #onGreeting({ publisher }: Greeting): void {
@@ -124,38 +160,98 @@ export class Publisher<Row extends object = Record<string, unknown>> {
   }
 
   #sendQueued(): void {
-    const { maxInFlight = 64, publisherId } = this.#options;
+    const { maxInFlight = 64, publisherId } = this.#options, isExactlyOnce = publisherId !== undefined;
     if (this.#isDraining && this.#isConnected && !this.#inFlight.length) this.#restartNumbering();
     while (this.#isConnected && !this.#isDraining && this.#queued.length && this.#inFlight.length < maxInFlight) {
-      const batch = this.#queued.shift()!;
-      this.#inFlight.push(batch);
-      if (publisherId !== undefined && batch.lastSeq === Infinity) batch.lastSeq = this.#sentSeq += batch.rows;
-      this.#socket.send(publisherId === undefined ? batch.json : `[${batch.lastSeq - batch.rows + 1},${batch.json}]`);
+      // Without sequence numbers, a shared frame travels alone. Later frames would overtake its rows if it had to be split.
+      const mustWait = !isExactlyOnce && this.#inFlight.length > 0;
+      if (mustWait && (this.#inFlight[0].length > 1 || this.#countSharing(MIN_SHARING_BATCHES) > 1)) return;
+      const frame = this.#queued.splice(0, this.#countSharing(Infinity)), [first] = frame;
+      this.#inFlight.push(frame);
+      if (isExactlyOnce && first.lastSeq === Infinity) for (const batch of frame) batch.lastSeq = this.#sentSeq += batch.rows;
+      const json = first.kind === "verbatim" ? first.json : `[${frame.map((batch) => batch.json).join()}]`;
+      this.#socket.send(isExactlyOnce ? `[${first.lastSeq - first.rows + 1},${json}]` : json);
     }
   }
 
-  #onReply({ ok, error, detail, expected, got }: { ok?: (number | null)[]; error?: string; detail?: string; expected?: number; got?: number }): void {
+  /** Returns the number of queued batches for the next frame, up to `limit`. Stored batches share none with new ones. */
+  #countSharing(limit: number): number {
+    const isNew = this.#queued[0].lastSeq === Infinity;
+    let count = 0, chars = 0;
+    for (const { json, lastSeq, maxSharing } of this.#queued) {
+      limit = Math.min(limit, maxSharing);
+      chars += json.length + 1;
+      if (count >= limit || chars > this.#maxSharedChars || (lastSeq === Infinity) !== isNew) break;
+      count += 1;
+    }
+    return count < MIN_SHARING_BATCHES ? 1 : count;
+  }
+
+  /** Returns whether a batch got its result. */
+  #onReply({ ok, error, detail, expected, got }: { ok?: (number | null)[]; error?: string; detail?: string; expected?: number; got?: number }): boolean {
     const isExactlyOnce = this.#options.publisherId !== undefined;
-    const batch = this.#inFlight[0], message = `${error?.replaceAll("_", " ")}: ${detail}`;
-    // Reconnect and resend, which keeps the order. The next greeting shows whether the batch was stored.
+    const frame = this.#inFlight[0], { lastSeq } = frame.at(-1)!, message = `${error?.replaceAll("_", " ")}: ${detail}`;
+    if (!ok && error !== "gap") for (const batch of frame) batch.maxSharing = Math.ceil(frame.length / SPLIT_PARTS);
+    // Reconnect and resend, which keeps the order. The next greeting shows whether the frame was stored.
     if (error === "commit_failed" && isExactlyOnce) throw new CommitFailedError(message);
     if (error === "gap" && !this.#isDraining) throw new SequenceGapError(`the broker expected sequence number ${expected}, got ${got}`);
     this.#inFlight.shift();
-    if (ok || batch.lastSeq <= this.#storedSeq!) {
-      if (isExactlyOnce) this.#storedSeq = Math.max(this.#storedSeq!, batch.lastSeq);
-      batch.resolve(ok ?? Array(batch.rows).fill(null));
-    } else if (error === "gap") {
-      this.#refused.push(batch);
-    } else {
-      this.#isDraining = isExactlyOnce;
-      batch.reject(error === "commit_failed" ? new CommitFailedError(message) : new RejectedError(message));
+    this.#scheduleSend();
+    if (ok || lastSeq <= this.#storedSeq!) {
+      if (isExactlyOnce) this.#storedSeq = Math.max(this.#storedSeq!, lastSeq);
+      this.#resolve(frame, ok);
+      return true;
     }
-    this.#sendQueued();
+    this.#isDraining = isExactlyOnce || frame.length > 1;
+    if (error === "gap" || frame.length > 1) {
+      this.#refused = this.#refused.concat(frame);
+      return false;
+    }
+    this.#reject(frame, error === "commit_failed" ? new CommitFailedError(message) : new RejectedError(message));
+    return true;
   }
 
-  #abandonInFlight(cause: unknown): void {
-    const message = `not acknowledged: ${cause instanceof Error ? cause.message : cause}`;
-    for (const batch of this.#inFlight.splice(0)) batch.reject(new UnacknowledgedError(message, { cause }));
+  /** Returns true if the failure is retried whatever the options say. */
+  #onDisconnected(error: unknown): boolean {
+    this.#isConnected = false;
+    // A broker with a lower limit than the default has refused a shared frame, and has stored none of its rows.
+    const isTooBig = error instanceof ConnectionError && error.code === MESSAGE_TOO_BIG;
+    const longest = isTooBig ? this.#inFlight.toSorted((one, other) => charsOf(other) - charsOf(one)).at(0) : undefined;
+    const canSplit = longest !== undefined && longest.length > 1;
+    if (canSplit) this.#maxSharedChars = charsOf(longest) / 4;
+    if (this.#options.publisherId === undefined && !canSplit) {
+      const message = `not acknowledged: ${error instanceof Error ? error.message : error}`;
+      this.#reject(this.#inFlight.splice(0).flat(), new UnacknowledgedError(message, { cause: error }));
+    }
+    this.#requeue();
+    return canSplit;
+  }
+
+  #requeue(): void {
+    this.#queued = [...this.#refused.splice(0), ...this.#inFlight.splice(0).flat(), ...this.#queued];
+  }
+
+  /** `offsets` is undefined if the broker no longer remembers them. */
+  #resolve(frame: Frame, offsets: (number | null)[] | undefined): void {
+    let start = 0;
+    for (const { kind, rows, resolve } of frame) {
+      resolve(kind === "row" ? (offsets?.[start] ?? null) : (offsets?.slice(start, start + rows) ?? Array(rows).fill(null)));
+      start += rows;
+    }
+    this.#forget(frame);
+  }
+
+  #reject(batches: PendingBatch[], error: unknown): void {
+    for (const batch of batches) batch.reject(error);
+    this.#forget(batches);
+  }
+
+  #forget(settled: PendingBatch[]): void {
+    this.#unsettled -= settled.length;
+    for (const { awaited, resolve } of this.#closers) {
+      for (const batch of settled) awaited.delete(batch);
+      if (!awaited.size) resolve();
+    }
   }
 }
 

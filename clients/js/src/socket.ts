@@ -1,9 +1,12 @@
 // The connection handling that subscribers and publishers share.
 
-import { AuthenticationError, CommitFailedError, ConnectionError, StreamChangedError, StreamcastError, closeError, isRetryable } from "./errors.js";
+import { Backoff, type RetryOptions } from "./backoff.js";
+import { AuthenticationError, ConnectionError, StreamChangedError, StreamcastError, closeError } from "./errors.js";
+import { type Authorization, HttpApi, socketUrl } from "./http.js";
 import { parseJson } from "./json.js";
 
-const HEARTBEAT = '{"heartbeat":true}';
+/** A connection that gets notices has the second form. */
+const HEARTBEAT = '{"heartbeat":true}', CONTROL_HEARTBEAT = '{"control":"heartbeat"}';
 const SILENT_INTERVALS = 3;
 
 /** The broker's first message on each connection. The protocol reference lists further keys. */
@@ -28,9 +31,9 @@ export interface Greeting {
 }
 
 /** Options of both subscribers and publishers. */
-export interface ConnectionOptions {
+export interface ConnectionOptions extends RetryOptions {
   /** An `Authorization` header value, or a function that returns the current one. It is exchanged for a ticket before each attempt. */
-  authorization?: string | (() => string | Promise<string>);
+  authorization?: Authorization;
   /** Supplies a ticket before each attempt, for example from your backend. Takes precedence over `authorization`. */
   ticket?: () => string | undefined | Promise<string | undefined>;
   /** The `stream_id` that saved offsets belong to. Defaults to that of the first greeting. */
@@ -39,13 +42,6 @@ export interface ConnectionOptions {
   heartbeatS?: number;
   /** Time limit from the ticket request to the greeting; default 30,000. */
   connectTimeoutMs?: number;
-  /** The reconnect delay doubles from `minBackoffMs` (default 250) to `maxBackoffMs` (default 8,000), less up to half as jitter. */
-  minBackoffMs?: number;
-  maxBackoffMs?: number;
-  /** Decides whether to reconnect after the given number of consecutive failures. Defaults to {@link isRetryable}. */
-  shouldRetry?: (error: StreamcastError, failures: number) => boolean;
-  /** Called before each reconnect delay. */
-  onRetry?: (error: StreamcastError, delayMs: number) => void;
   /** Called for each established connection. */
   onGreeting?: (greeting: Greeting) => void;
   /** Closes the connection. Pending operations fail with the signal's reason. */
@@ -54,20 +50,45 @@ export interface ConnectionOptions {
   WebSocket?: new (url: string) => unknown;
 }
 
-/** The role-specific half of a connection. An exception from `greeting` or `message` counts as a connection failure. */
-interface ConnectionHandler {
-  /** Query parameters of the next attempt. An undefined value omits the parameter. */
-  query(): Record<string, string | number | undefined>;
+/** The parameters of a request. An undefined value omits the parameter. */
+export type Query = Record<string, string | number | undefined>;
+
+/** Returns the parameters that are given, as text. */
+export function stringValues(query: Query): Record<string, string> {
+  return Object.fromEntries(Object.entries(query).filter(([, value]) => value !== undefined).map(([key, value]) => [key, String(value)]));
+}
+
+/** Returns the stream's identity, which must be the `expected` one if that is known. */
+export function checkIdentity(expected: string | null | undefined, greeting: Greeting): string | null {
+  if (expected === undefined || expected === greeting.stream_id) return greeting.stream_id;
+  throw new StreamChangedError(`stream ${greeting.stream} has id ${greeting.stream_id}, expected ${expected}`, greeting);
+}
+
+/** A connection that retries by itself: a WebSocket, or one channel of a shared WebSocket. */
+export interface Link {
+  readonly isClosed: boolean;
+  connect(): Promise<void>;
+  send(text: string): void;
+  /** Ends the current attempt without scheduling another. */
+  disconnect(): void;
+  close(error?: unknown): void;
+}
+
+/** The role-specific half of a connection. An exception from `query`, `greeting` or `message` counts as a connection failure. */
+export interface ConnectionHandler {
+  /** The parameters of the next attempt. */
+  query(): Query | Promise<Query>;
   greeting(greeting: Greeting): void;
-  message(text: string): void;
-  /** Called after each failure. May close the connection to prevent a retry. */
-  disconnected(error: unknown): void;
+  /** Returns whether the message shows progress, which resets the backoff. */
+  message(text: string): boolean;
+  /** Called after each failure. May close the connection to prevent a retry, or return true to force one. */
+  disconnected(error: unknown): boolean | void;
   /** Called once, when no further attempt will be made. `error` is undefined after a normal close. */
   closed(error: unknown): void;
 }
 
 /** A WebSocket that authenticates, checks the stream's identity, detects silence and reconnects with backoff. */
-export class ReconnectingSocket {
+export class ReconnectingSocket implements Link {
   isClosed = false;
   readonly #url: URL;
   readonly #options: ConnectionOptions;
@@ -80,21 +101,17 @@ export class ReconnectingSocket {
   /** The connect timeout, the silence check or the reconnect delay, whichever applies. */
   #timer: ReturnType<typeof setTimeout> | undefined;
   #silentIntervals = 0;
-  #failures = 0;
-  #commitFailed = false;
+  readonly #backoff: Backoff;
   readonly #onAbort = () => this.close(this.#options.signal?.reason);
 
   constructor(url: string | URL, options: ConnectionOptions, handler: ConnectionHandler) {
     options.signal?.throwIfAborted();
-    this.#url = new URL(url, globalThis.location?.href);
-    this.#url.protocol = this.#url.protocol.replace("http", "ws");
-    if (!/^wss?:$/.test(this.#url.protocol) || this.#url.search || this.#url.hash) {
-      throw new TypeError("expected a ws or wss URL without a query; pass parameters as options");
-    }
+    this.#url = socketUrl(url);
     this.#WebSocket = (options.WebSocket ?? globalThis.WebSocket) as typeof WebSocket;
     if (!this.#WebSocket) throw new TypeError("no global WebSocket; pass the WebSocket option");
     this.#options = options;
     this.#handler = handler;
+    this.#backoff = new Backoff(options);
     this.#streamId = options.streamId;
     options.signal?.addEventListener("abort", this.#onAbort);
   }
@@ -106,23 +123,21 @@ export class ReconnectingSocket {
     this.#timer = setTimeout(() => this.#fail(new ConnectionError(`no greeting within ${connectTimeoutMs} ms`)), connectTimeoutMs);
     let socket: WebSocket;
     try {
-      const ticket = await this.#ticket(signal);
+      const query = await this.#handler.query(), ticket = await this.#ticket(signal);
       if (signal.aborted) return;
-      const query = Object.entries({ ...this.#handler.query(), heartbeat_s: heartbeatS || undefined, ticket });
-      const given = query.filter(([, value]) => value !== undefined).map(([key, value]) => [key, String(value)]);
-      socket = this.#socket = new this.#WebSocket(`${this.#url}?${new URLSearchParams(given)}`);
+      const parameters = new URLSearchParams(stringValues({ ...query, heartbeat_s: heartbeatS || undefined, ticket }));
+      socket = this.#socket = new this.#WebSocket(`${this.#url}?${parameters}`);
     } catch (error) {
       if (!signal.aborted) this.#fail(error);
       return;
     }
     let isGreeted = false;
     socket.onmessage = ({ data }) => {
-      if (signal.aborted) return;
+      if (socket !== this.#socket) return;
       this.#silentIntervals = 0;
       try {
         if (isGreeted) {
-          if (data !== HEARTBEAT) this.#handler.message(data);
-          this.#failures = 0;
+          if (data === HEARTBEAT || data === CONTROL_HEARTBEAT || this.#handler.message(data)) this.#backoff.reset();
         } else {
           isGreeted = true;
           this.#onGreeting(parseJson(data), heartbeatS);
@@ -140,7 +155,6 @@ export class ReconnectingSocket {
     if (this.#socket?.readyState === this.#WebSocket.OPEN) this.#socket.send(text);
   }
 
-  /** Ends the current attempt without scheduling another. */
   disconnect(): void {
     const socket = this.#socket;
     this.#socket = undefined;
@@ -163,26 +177,18 @@ export class ReconnectingSocket {
     const { ticket, authorization } = this.#options;
     try {
       if (ticket || authorization === undefined) return await ticket?.();
-      const headers = { Authorization: typeof authorization === "string" ? authorization : await authorization() };
-      const response = await fetch(new URL("v1/tickets", this.#url.href.replace("ws", "http")), { method: "POST", headers, signal, credentials: "omit" });
-      const { ok, status } = response, body = await response.text();
-      if (ok) return JSON.parse(body).ticket;
-      const message = `ticket request failed with HTTP ${status}`;
-      throw status === 401 || status === 403 ? new AuthenticationError(message, status) : new ConnectionError(message);
+      return (await new HttpApi(this.#url, authorization).json<{ ticket: string }>("POST", "v1/tickets", signal)).ticket;
     } catch (cause) {
-      throw cause instanceof StreamcastError ? cause : Object.assign(new ConnectionError(`ticket request failed: ${cause}`), { cause });
+      if (cause instanceof AuthenticationError || (ticket && cause instanceof StreamcastError)) throw cause;
+      throw Object.assign(new ConnectionError(`ticket request failed: ${cause}`), { cause });
     }
   }
 
   #onGreeting(greeting: Greeting, heartbeatS: number): void {
-    if (this.#streamId !== undefined && this.#streamId !== greeting.stream_id) {
-      throw new StreamChangedError(`stream ${greeting.stream} has id ${greeting.stream_id}, expected ${this.#streamId}`, greeting);
-    }
-    this.#streamId = greeting.stream_id;
-    // A broker that cannot commit still sends greetings, which must not reset the backoff.
-    if (!this.#commitFailed) this.#failures = 0;
+    this.#streamId = checkIdentity(this.#streamId, greeting);
     clearTimeout(this.#timer);
     if (heartbeatS) this.#checkSilence(heartbeatS);
+    else this.#backoff.resetWhenStable();
     this.#handler.greeting(greeting);
     this.#options.onGreeting?.(greeting);
   }
@@ -196,16 +202,14 @@ export class ReconnectingSocket {
   }
 
   #fail(error: unknown): void {
-    const { shouldRetry = isRetryable, onRetry, minBackoffMs = 250, maxBackoffMs = 8000 } = this.#options;
     this.disconnect();
-    this.#handler.disconnected(error);
+    // The callbacks below may disconnect, which cancels the retry.
+    const { signal } = (this.#attempt = new AbortController());
+    const isAlwaysRetried = this.#handler.disconnected(error) ?? false;
     if (this.isClosed) return;
-    this.#commitFailed = error instanceof CommitFailedError;
     try {
-      if (!(error instanceof StreamcastError) || !shouldRetry(error, ++this.#failures)) throw error;
-      const delayMs = Math.min(minBackoffMs * 2 ** (this.#failures - 1), maxBackoffMs) * (1 - Math.random() / 2);
-      onRetry?.(error, delayMs);
-      if (!this.isClosed) this.#timer = setTimeout(() => this.connect(), delayMs);
+      const delayMs = this.#backoff.delayAfter(error, isAlwaysRetried);
+      if (!signal.aborted) this.#timer = setTimeout(() => this.connect(), delayMs);
     } catch (fatal) {
       this.close(fatal);
     }

@@ -1,186 +1,134 @@
-// The resuming subscriber.
+// Subscriptions, as their consumers see them.
 
-import { BufferFullError, ConnectionError, NORMAL_CLOSURE } from "./errors.js";
-import { parseJson, stringifyJson } from "./json.js";
+import { CursorWriter } from "./cursor.js";
+import { type EncodedSelection, encodeFilter } from "./filter.js";
+import { HttpApi, socketUrl } from "./http.js";
+import { type Message, MessageQueue } from "./queue.js";
+import { type ReadOptions, type ReaderContext, StreamReader } from "./reader.js";
 import { type ConnectionOptions, type Greeting, ReconnectingSocket } from "./socket.js";
 
-/** Give at most one of `offset`, `since`, `last` and `snapshot`. Without any, the subscription starts with the next new row. */
-export interface SubscribeOptions extends ConnectionOptions {
-  /** First offset to receive; 0 is the earliest available row. */
-  offset?: number;
-  /** A `Date`, an RFC 3339 time, or a duration before now such as `"5m"`. */
-  since?: Date | string;
-  /** Ends the iteration after all rows before this time. */
-  until?: Date | string;
-  /** Starts this many rows back. */
-  last?: number;
-  /** Starts with the latest row of each key. The stream needs a `key`. */
-  snapshot?: "latest";
-  /** A filter such as `{ symbol: ["A", "B"], price: { gte: 10 } }`, or its JSON text. */
-  where?: Record<string, unknown> | string;
-  /** Receives only these columns. */
-  columns?: string[];
-  /** Receives only the latest row per value of these columns, about once per `everyMs`. */
-  conflate?: string[];
-  everyMs?: number;
-  /** Limits on unconsumed rows; default 10,000 rows and 32 Mi characters. A snapshot is always buffered whole. */
-  maxBufferedRows?: number;
-  maxBufferedChars?: number;
-}
-
-/** A received row. */
-export interface Message<Row = Record<string, unknown>> {
-  /** Null on a live-only stream. */
-  offset: number | null;
-  /** When the broker accepted the row, in microseconds since the Unix epoch. */
-  timestamp: number;
-  /** Integers beyond `Number.MAX_SAFE_INTEGER` are `bigint`s. */
-  row: Row;
-  /** The frame as received: `[offset, timestamp, row]`. */
-  text: string;
-}
-
-const timeParameter = (time: Date | string | undefined) => (time instanceof Date ? time.toISOString() : time);
-
-/** Formats microseconds since the Unix epoch as RFC 3339. */
-function formatMicros(micros: number | bigint): string {
-  const fraction = ((BigInt(micros) % 1000n) + 1000n) % 1000n;
-  return new Date(Number((BigInt(micros) - fraction) / 1000n)).toISOString().replace("Z", `${String(fraction).padStart(3, "0")}Z`);
-}
-
-/** Replaces a relative time, which would move with each reconnect, by the one in the greeting. */
-function pinnedTime(time: Date | string | undefined, micros: number | bigint | undefined): string | undefined {
-  const text = timeParameter(time);
-  return micros === undefined || text?.includes(":") ? text : formatMicros(micros);
-}
+export interface SubscribeOptions extends ReadOptions, ConnectionOptions {}
 
 /**
- * The rows of a stream, for one `for await` loop. Leaving the loop closes the subscription.
+ * The rows of one or more streams, for one `for await` loop. Leaving the loop closes the subscription.
  *
- * On a durable stream, rows arrive once each and in order, across reconnects. A failure is thrown after the rows that preceded it.
- * A WebSocket cannot be paused, so a full buffer closes the connection, which resumes once the buffer is empty.
+ * The rows of a durable stream arrive once each and in order, across reconnects. A failure is thrown after the rows that preceded it.
+ * A WebSocket cannot be paused, so a full buffer ends the request to the broker, which resumes once the buffer is empty.
  */
-export class Subscription<Row = Record<string, unknown>> implements AsyncIterable<Message<Row>> {
-  /** The greeting of the latest connection. */
+export abstract class BaseSubscription<Row> implements AsyncIterable<Message<Row>> {
+  /** The latest greeting. */
   greeting: Greeting | undefined;
+  /** By stream name. */
+  protected readonly readers = new Map<string, StreamReader<Row>>();
   readonly #options: SubscribeOptions;
-  readonly #socket: ReconnectingSocket;
-  readonly #iterator = this.#messages();
-  #nextOffset: number | undefined;
-  /** The rows of an incomplete snapshot. They are withheld because a snapshot cannot be resumed, only requested again. */
-  #snapshot: Message<Row>[] | undefined;
-  #buffer: Message<Row>[] = [];
-  #bufferedRows = 0;
-  #bufferedChars = 0;
-  #isPaused = false;
-  #isCancelled = false;
-  #error: unknown;
-  #wake: (() => void) | undefined;
+  readonly #api: HttpApi;
+  readonly #queue: MessageQueue<Row>;
+  readonly #cursors: CursorWriter[] = [];
+  /** Set once no further rows are received. */
+  #end: { error: unknown } | undefined;
+  readonly #iterator: AsyncIterator<Message<Row>, void> = {
+    next: () => this.#next(),
+    return: () => this.#finish(),
+  };
 
-  constructor(url: string | URL, options: SubscribeOptions = {}) {
+  protected constructor(api: HttpApi, options: SubscribeOptions) {
+    this.#api = api;
     this.#options = options;
-    this.#socket = new ReconnectingSocket(url, options, {
-      query: () => this.#query(),
-      greeting: (greeting) => this.#onGreeting(greeting),
-      message: (text) => this.#onMessage(text),
-      disconnected: (error) => {
-        if (options.until !== undefined && error instanceof ConnectionError && error.code === NORMAL_CLOSURE) this.#socket.close();
-      },
-      closed: (error) => {
-        this.#error = error;
-        this.#wake?.();
-      },
-    });
-    void this.#socket.connect();
+    this.#queue = new MessageQueue(options);
   }
 
   [Symbol.asyncIterator](): AsyncIterator<Message<Row>, void> {
     return this.#iterator;
   }
 
-  /** Closes the connection and ends the iteration, discarding buffered rows. */
+  /** Stores the named cursor after the last row that the iteration has returned. */
+  async commit(): Promise<void> {
+    if (this.#options.cursor === undefined) throw new TypeError("commit needs the cursor option");
+    this.#queue.runActions();
+    await Promise.all(this.#cursors.map((cursor) => cursor.commit()));
+  }
+
+  /** Ends the subscription and its iteration, discarding buffered rows. */
   close(): void {
-    this.#isCancelled = true;
-    this.#socket.close();
+    void this.#finish();
   }
 
-  async *#messages(): AsyncGenerator<Message<Row>, void> {
+  /** Whether no further rows are received. */
+  protected get hasEnded(): boolean {
+    return this.#end !== undefined;
+  }
+
+  /** Whether streams may still be added, so that the subscription outlasts its readers. */
+  protected get expectsStreams(): boolean {
+    return false;
+  }
+
+  protected read(selection: EncodedSelection, context: Pick<ReaderContext<Row>, "open" | "wantsPosition" | "match">): StreamReader<Row> {
+    const options = this.#options, { cursor: name, autoCommit = true } = options;
+    const cursor = name === undefined ? undefined : new CursorWriter(this.#api, selection.stream, name, autoCommit, (error) => this.end(error));
+    const reader = new StreamReader(selection, {
+      ...context,
+      options,
+      cursor,
+      queue: this.#queue,
+      greeted: (greeting) => (this.greeting = greeting),
+      closed: (error) => (error === undefined ? this.endIfComplete() : this.end(error)),
+    });
+    if (cursor) this.#cursors.push(cursor);
+    this.readers.set(selection.stream, reader);
+    return reader;
+  }
+
+  protected endIfComplete(): void {
+    if (!this.hasEnded && !this.expectsStreams && ![...this.readers.values()].some((reader) => reader.isActive)) this.end();
+  }
+
+  /** Stops receiving. The iteration ends after the buffered rows, with `error` if there is one. */
+  protected end(error?: unknown): void {
+    if (this.#end) return;
+    this.#end = { error };
+    for (const reader of this.readers.values()) reader.close();
+    this.#queue.wake();
+  }
+
+  /** An asynchronous generator would cost several promises per row. */
+  async #next(): Promise<IteratorResult<Message<Row>, void>> {
     try {
-      while (!this.#isCancelled) {
-        if (this.#buffer.length) {
-          for (const message of this.#buffer.splice(0)) {
-            if (this.#isCancelled) return;
-            this.#options.signal?.throwIfAborted();
-            this.#bufferedRows -= 1;
-            this.#bufferedChars -= message.text.length;
-            yield message;
-          }
-        } else if (this.#socket.isClosed) {
-          if (this.#error !== undefined) throw this.#error;
-          return;
-        } else if (this.#isPaused) {
-          this.#isPaused = false;
-          void this.#socket.connect();
-        } else {
-          await new Promise<void>((resolve) => (this.#wake = resolve));
-        }
+      for (;;) {
+        if (this.#queue.rows) this.#options.signal?.throwIfAborted();
+        const value = this.#queue.take();
+        if (value) return { done: false, value };
+        if (this.#end?.error !== undefined) throw this.#end.error;
+        if (this.#end) return this.#finish();
+        await this.#queue.arrival();
       }
-    } finally {
-      this.close();
+    } catch (error) {
+      await this.#finish();
+      throw error;
     }
   }
 
-  #query(): Record<string, string | number | undefined> {
-    const { offset, since, until, last, snapshot, where, columns, conflate, everyMs } = this.#options;
-    return {
-      ...(this.#nextOffset === undefined ? { offset, since: timeParameter(since), last, snapshot } : { offset: this.#nextOffset }),
-      // By event time, `since` selects rows at any offset, so it applies beside one.
-      ...(this.greeting?.since !== undefined && { since: pinnedTime(since, this.greeting.since) }),
-      // A subscriber who asked only for new rows keeps that choice. Servers without event time refuse the parameter.
-      ...(this.greeting?.time !== undefined && (offset ?? since ?? last) === undefined && { backfills: "false" }),
-      until: pinnedTime(until, this.greeting?.until),
-      where: typeof where === "object" ? stringifyJson(where) : where,
-      columns: columns?.join(),
-      conflate: conflate?.join(),
-      every_ms: everyMs,
-    };
+  async #finish(): Promise<IteratorReturnResult<void>> {
+    this.end();
+    this.#end = { error: undefined };
+    this.#queue.clear();
+    // A cursor that cannot be stored only causes rows to be delivered again. `commit` reports such failures.
+    await Promise.allSettled(this.#cursors.map((cursor) => cursor.stop()));
+    return { done: true, value: undefined };
   }
+}
 
-  #onGreeting(greeting: Greeting): void {
-    this.greeting = greeting;
-    this.#snapshot = greeting.snapshot?.rows ? [] : undefined;
-    // Record the position now, so that a disconnect before the first row loses nothing.
-    if (!this.#snapshot) this.#nextOffset = greeting.snapshot?.end_offset ?? greeting.replay?.[0] ?? greeting.end_offset ?? undefined;
-  }
-
-  #onMessage(text: string): void {
-    const [offset, timestamp, row] = parseJson(text);
-    const message = { offset, timestamp, row, text };
-    if (this.#snapshot) {
-      const { rows, end_offset } = this.greeting!.snapshot!;
-      if (this.#snapshot.push(message) < rows) return;
-      this.#snapshot.forEach((each) => this.#enqueue(each));
-      this.#snapshot = undefined;
-      this.#nextOffset = end_offset;
-      return;
-    }
-    const { maxBufferedRows = 10_000, maxBufferedChars = 32 << 20 } = this.#options;
-    if (this.#bufferedRows && (this.#bufferedRows >= maxBufferedRows || this.#bufferedChars + text.length > maxBufferedChars)) {
-      if (offset === null) throw new BufferFullError(`${this.#bufferedRows} rows are unconsumed, and a live-only stream cannot be resumed`);
-      this.#isPaused = true;
-      this.#socket.disconnect();
-      return;
-    }
-    if (offset !== null) this.#nextOffset = offset + 1;
-    this.#enqueue(message);
-  }
-
-  #enqueue(message: Message<Row>): void {
-    this.#buffer.push(message);
-    this.#bufferedRows += 1;
-    this.#bufferedChars += message.text.length;
-    this.#wake?.();
-    this.#wake = undefined;
+/** A subscription to one stream, on a connection of its own. */
+export class Subscription<Row = Record<string, unknown>> extends BaseSubscription<Row> {
+  constructor(url: string | URL, options: SubscribeOptions = {}) {
+    const address = socketUrl(url), where = encodeFilter(options.where);
+    super(new HttpApi(address, options.authorization), options);
+    const name = address.pathname.slice(address.pathname.lastIndexOf("/") + 1);
+    this.read({ stream: options.cursor === undefined ? name : decodeURIComponent(name), where, columns: options.columns }, {
+      open: (handler) => new ReconnectingSocket(address, options, handler),
+      // The Python server, which is used without heartbeats, has no such notice.
+      wantsPosition: options.heartbeatS !== 0 && (where ?? options.since ?? options.cursor) !== undefined,
+    });
   }
 }
 

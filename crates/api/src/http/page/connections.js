@@ -2,6 +2,24 @@
 
 const CONNECTIONS_POLL_MS = 2000, MAX_SHOWN_CONNECTIONS = 200;
 
+/** The id of a named cursor is `STREAM/NAME`, followed by `@PRINCIPAL` if it has an owner. */
+const cursorName = ({ id, stream, principal }) => id.slice(stream.length + 1, principal ? -principal.length - 1 : undefined);
+
+/** A connection's address, or a named cursor's name. */
+const peerOf = (item) => (item.role === "cursor" ? cursorName(item) : item.address);
+
+/** The wording for ending an entry of the list. A named cursor is deleted, not closed. */
+function removalOf(item) {
+  const { role, address, stream } = item;
+  return role === "cursor" ? {
+    verb: "Delete", noun: "cursor", done: "Deleted the cursor.",
+    effect: `The position of ${cursorName(item)} in ${displayName(stream)} is lost, unless a running consumer stores it again.`,
+  } : {
+    verb: "Close", noun: "connection", done: "Closed the connection.",
+    effect: `The ${role} ${address ? `at ${address} ` : ""}is disconnected from ${displayName(stream)}. It may reconnect.`,
+  };
+}
+
 class ConnectionsPanel {
   constructor(parent, showsStream) {
     Object.assign(this, { stream: null, listing: null, problem: "" });
@@ -14,14 +32,15 @@ class ConnectionsPanel {
       el("div", { class: "scroll" }, table), el("footer", {}, this.count)));
     this.table = new KeyedTable(table, [
       ...showsStream ? [{ title: "Stream", class: "wrap", make: (id, item) => streamLink(item.stream) }] : [],
-      { title: "Address", class: "code", text: (item) => item.address ?? "–" },
+      { title: "Address", class: "code", text: (item) => peerOf(item) ?? "–" },
       { title: "Role", text: (item) => item.role },
       { title: "Principal", class: "wrap", text: (item) => item.principal ?? "–" },
       { title: "Filter", class: "code wrap", text: (item) => (item.filter ? formatCell(item.filter) : "–") },
       { title: "Offset", number: true, text: (item) => formatCount(item.offset) },
       { title: "Lag", number: true, fill: (cell, item) => fillLag(cell, item.lag) },
       { title: "", number: true, make: (id, item) => el("button", {
-        type: "button", class: "small", text: "Close", "aria-label": `Close ${item.role} ${item.address ?? id}`, click: () => this.confirmClose(item),
+        type: "button", class: "small", text: removalOf(item).verb, "aria-label": `${removalOf(item).verb} ${item.role} ${peerOf(item) ?? id}`,
+        click: () => this.confirmClose(item),
       }), fill: (cell) => {
         const denial = session.adminDenialReason("control.mutate", "*");
         cell.firstChild.disabled = denial !== "";
@@ -56,7 +75,7 @@ class ConnectionsPanel {
 
   render() {
     const { connections = [], total: count = 0 } = this.listing ?? {}, search = this.search.value.trim().toLowerCase();
-    const matching = connections.filter((item) => [item.address, item.principal, item.role, item.stream].some((text) => text?.toLowerCase().includes(search)));
+    const matching = connections.filter((item) => [peerOf(item), item.principal, item.role, item.stream].some((text) => text?.toLowerCase().includes(search)));
     const shown = matching.slice(0, MAX_SHOWN_CONNECTIONS);
     // Keep the order while the user points at the table or has the focus in it, so that a button does not move away.
     if (this.table.body.matches(":hover, :focus-within")) {
@@ -73,12 +92,12 @@ class ConnectionsPanel {
     this.count.parentElement.hidden = count === 0;
   }
 
-  confirmClose({ id, role, address, stream }) {
-    const text = [`The ${role} ${address ? `at ${address} ` : ""}is disconnected from ${displayName(stream)}. It may reconnect.`];
-    confirmDialog.open({ title: "Close this connection?", text, button: "Close connection", danger: true, run: async () => {
-      const { error } = await runAdmin("disconnect", { id });
+  confirmClose(item) {
+    const { verb, noun, effect, done } = removalOf(item);
+    confirmDialog.open({ title: `${verb} this ${noun}?`, text: [effect], button: `${verb} ${noun}`, danger: true, run: async () => {
+      const { error } = await runAdmin("disconnect", { id: item.id });
       if (this.stream !== null) this.poller.start();
-      if (!error) showToast("Closed the connection.");
+      if (!error) showToast(done);
       return error;
     } });
   }

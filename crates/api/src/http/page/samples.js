@@ -40,7 +40,8 @@ class SampleFeed {
         if (this.latest) this.onSample(this.latest);
       },
       onRetry: (error) => showConnectionState("lost", `${error.message}, retrying`),
-      onError: (error) => (error.code === FORBIDDEN ? showConnectionState("waiting", "no live metrics") : showConnectionState("lost", streamErrorText(error))),
+      onError: (error) => ([FORBIDDEN, ACCESS_DENIED].includes(error.code)
+        ? showConnectionState("waiting", "no live metrics") : showConnectionState("lost", streamErrorText(error))),
     });
   }
 
