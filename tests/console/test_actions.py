@@ -218,6 +218,30 @@ class Actions(BrokerPage):
             expect(rows.locator('[data-label="Role"]')).to_have_text(["publisher"])
             page.wait_for_function("() => peers.map((peer) => peer.readyState).join() === '3,1,1'")
 
+    def test_a_named_cursor_is_listed_with_its_lag_and_deleted(self):
+        self.broker.admin("create", stream="followed", schema=SCHEMA)
+        self.broker.insert("followed", [{"id": n} for n in range(5)])
+        with self.page("/streams/followed/connections") as page:
+            page.evaluate("""() => fetch("/v1/streams/followed/cursors/nightly", {
+              method: "PUT", headers: { "Content-Type": "application/json" }, body: '{"offset":3}',
+            })""")
+            row = page.locator("tbody tr:visible", has_text="cursor")
+            for label, text in ("Address", "nightly"), ("Offset", "3"), ("Lag", "3"):
+                expect(row.locator(f'[data-label="{label}"]')).to_have_text(text)
+            row.get_by_role("button", name="Delete cursor nightly").click()
+            self.confirm(page)
+            expect(row).to_have_count(0)
+
+    def test_metrics_and_tails_share_one_websocket(self):
+        self.broker.admin("create", stream="shared", schema=SCHEMA)
+        self.broker.insert("shared", [{"id": 1}])
+        sockets = []
+        with self.page("/streams/shared", prepare=lambda page: page.on("websocket", lambda it: sockets.append(it.url))) as page:
+            self.rows(page)
+            self.go(page, "/streams/fixed")
+            expect(page.locator("#tail-status")).to_contain_text("Subscribed")
+        self.assertEqual(len(sockets), 1, sockets)
+
     def test_actions_name_the_control_listener_if_there_is_one(self):
         with socket.create_server(("127.0.0.1", 0)) as probe:
             control = f"127.0.0.1:{probe.getsockname()[1]}"

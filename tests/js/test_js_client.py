@@ -40,6 +40,10 @@ def test_committed_build_is_current(package):
 
 
 @pytest.mark.parametrize("flags", [[], ["--no-experimental-websocket"]], ids=["global", "ws"])
-@pytest.mark.parametrize("name", ["subscription", "publisher"])
+@pytest.mark.parametrize("name", ["subscription", "publisher", "feed"])
 def test_client(package, name, flags):
     run(package, "node", *flags, "--test", "--test-timeout=300000", f"test/{name}.test.js")
+
+
+def test_merged_replay(package):
+    run(package, "node", "--test", "--test-timeout=300000", "test/replay.test.js")

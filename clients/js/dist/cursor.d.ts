@@ -14,7 +14,7 @@ export declare class CursorWriter {
     #private;
     /** `onError` gets the failures in the background that cannot be retried. */
     constructor(api: HttpApi, stream: string, name: string, isAutomatic: boolean, onError: (error: unknown) => void);
-    /** Returns the stored offset, if there is one. */
+    /** Returns the stored offset, if there is one. A live-only stream has none. */
     load(): Promise<number | undefined>;
     /** Stores the first position at once, so that a consumer that fails on its first row does not restart at a later "now". */
     begin(offset: number): void;

@@ -1,16 +1,4 @@
-/** A received row. */
-export interface Message<Row = Record<string, unknown>> {
-    /** The name of the row's stream. */
-    stream: string;
-    /** Null on a live-only stream. */
-    offset: number | null;
-    /** When the broker accepted the row, in microseconds since the Unix epoch. */
-    timestamp: number;
-    /** Integers beyond `Number.MAX_SAFE_INTEGER` are `bigint`s. */
-    row: Row;
-    /** The frame as received: `[offset, timestamp, row]`. */
-    text: string;
-}
+import type { Message } from "./message.js";
 export interface BufferOptions {
     /** Limits on unconsumed rows; default 10,000 rows and 32 Mi characters. A snapshot is always buffered whole. */
     maxBufferedRows?: number;

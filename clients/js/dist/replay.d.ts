@@ -1,7 +1,7 @@
 import { type RetryOptions } from "./backoff.js";
 import { type Filter, type KeyChange, type StreamSelection } from "./filter.js";
 import { type Authorization } from "./http.js";
-import type { Message } from "./queue.js";
+import { type Message } from "./message.js";
 export interface ReplayOptions extends RetryOptions {
     /** The range of event times. Each is a `Date`, an RFC 3339 time, or a duration before now such as `"5m"`. */
     since?: Date | string;

@@ -108,14 +108,16 @@ var CursorWriter = class {
     this.#isAutomatic = isAutomatic;
     this.#onError = onError;
   }
-  /** Returns the stored offset, if there is one. */
+  /** Returns the stored offset, if there is one. A live-only stream has none. */
   async load() {
     try {
       const offset = (await requestCursors(this.#api, "GET", this.#stream)).find(({ name }) => name === this.#name)?.offset;
       this.#reached = this.#committed = this.#stored = offset ?? 0;
       return offset;
     } catch (error) {
-      if (error instanceof RequestError && error.status === 404) return void 0;
+      if (!(error instanceof RequestError)) throw error;
+      if (error.code === "stream_not_durable") return void 0;
+      if (error.status === 404) throw new NoSuchStreamError(error.message, 4404);
       throw error;
     }
   }
@@ -164,12 +166,18 @@ var CursorWriter = class {
 };
 
 // src/json.ts
-var MAY_HOLD_LARGE_INTEGER = /(?:^|[:,[])\s*-?(?:\d{17}|9\d{15})/;
 var MAX_CHECKED_DEPTH = 4;
 var STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
+function hasLargeNumber(value) {
+  if (typeof value === "number") return Math.abs(value) > Number.MAX_SAFE_INTEGER;
+  if (typeof value !== "object" || value === null) return false;
+  if (Array.isArray(value)) return value.some(hasLargeNumber);
+  for (const key in value) if (hasLargeNumber(value[key])) return true;
+  return false;
+}
 function parseJson(text) {
   const rounded = JSON.parse(text);
-  if (!MAY_HOLD_LARGE_INTEGER.test(text)) return rounded;
+  if (!hasLargeNumber(rounded)) return rounded;
   const quote = (token) => /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token)) ? `"${token}"` : token;
   const merge = (value, quoted) => {
     if (typeof value === "number" && typeof quoted === "string") return BigInt(quoted);
@@ -723,6 +731,26 @@ var MessageQueue = class {
   }
 };
 
+// src/message.ts
+var COMMA = 44;
+var ZERO = 48;
+function integerAt(text, start) {
+  let value = 0;
+  for (let at = start, code = text.charCodeAt(at); code !== COMMA; code = text.charCodeAt(++at)) {
+    if (!(code >= ZERO && code <= ZERO + 9)) return NaN;
+    value = value * 10 + (code - ZERO);
+  }
+  return value <= Number.MAX_SAFE_INTEGER ? value : NaN;
+}
+function parseMessage(stream, text) {
+  const timestampStart = text.indexOf(",") + 1, offset = integerAt(text, 1), timestamp = integerAt(text, timestampStart);
+  if (Number.isNaN(offset + timestamp) || !text.endsWith("]")) {
+    const frame = parseJson(text);
+    return { stream, offset: frame[0], timestamp: frame[1], row: frame[2], text };
+  }
+  return { stream, offset, timestamp, row: parseJson(text.slice(text.indexOf(",", timestampStart) + 1, -1)), text };
+}
+
 // src/time.ts
 var timeParameter = (time) => time instanceof Date ? time.toISOString() : time;
 function formatMicros(micros) {
@@ -860,8 +888,7 @@ var StreamReader = class {
   }
   /** Like the other handlers of messages, returns whether the reader has made progress. */
   #onRow(text) {
-    const frame = parseJson(text), { queue } = this.#context;
-    const message = { stream: this.#stream, offset: frame[0], timestamp: frame[1], row: frame[2], text };
+    const message = parseMessage(this.#stream, text), { queue } = this.#context;
     if (this.#snapshot) {
       this.#snapshot.messages.push(message);
       return this.#releaseIfComplete(this.#snapshot);
@@ -1512,8 +1539,7 @@ var MergedReplay = class {
         } else if (this.#options.speed !== void 0 && this.#delayOf(start[2]) > 0) {
           await sleep(this.#delayOf(start[2]), AbortSignal.any([this.#signal, response.controller.signal]));
         } else {
-          const text = line.slice(start[0].length, -1), [offset, timestamp, row] = parseJson(text);
-          const message = { stream: JSON.parse(start[1]), offset, timestamp, row, text };
+          const message = parseMessage(JSON.parse(start[1]), line.slice(start[0].length, -1));
           response.lines.advance();
           response.hasRows = true;
           this.#backoff.reset();

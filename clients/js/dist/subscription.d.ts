@@ -1,6 +1,6 @@
 import { type EncodedSelection } from "./filter.js";
 import { HttpApi } from "./http.js";
-import { type Message } from "./queue.js";
+import type { Message } from "./message.js";
 import { type ReadOptions, type ReaderContext, StreamReader } from "./reader.js";
 import { type ConnectionOptions, type Greeting } from "./socket.js";
 export interface SubscribeOptions extends ReadOptions, ConnectionOptions {

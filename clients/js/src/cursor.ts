@@ -1,6 +1,6 @@
 // Named cursors: positions that the broker stores.
 
-import { RequestError, isRetryable } from "./errors.js";
+import { NoSuchStreamError, RequestError, isRetryable } from "./errors.js";
 import type { HttpApi } from "./http.js";
 
 const SAVE_INTERVAL_MS = 1000, REQUEST_TIMEOUT_MS = 10_000;
@@ -46,15 +46,16 @@ export class CursorWriter {
     this.#onError = onError;
   }
 
-  /** Returns the stored offset, if there is one. */
+  /** Returns the stored offset, if there is one. A live-only stream has none. */
   async load(): Promise<number | undefined> {
     try {
       const offset = (await requestCursors(this.#api, "GET", this.#stream)).find(({ name }) => name === this.#name)?.offset;
       this.#reached = this.#committed = this.#stored = offset ?? 0;
       return offset;
     } catch (error) {
-      // The stream is live-only, or missing, which the subscription reports.
-      if (error instanceof RequestError && error.status === 404) return undefined;
+      if (!(error instanceof RequestError)) throw error;
+      if (error.code === "stream_not_durable") return undefined;
+      if (error.status === 404) throw new NoSuchStreamError(error.message, 4404);
       throw error;
     }
   }

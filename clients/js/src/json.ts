@@ -1,14 +1,22 @@
 // JSON that keeps 64-bit integers exact.
 
-const MAY_HOLD_LARGE_INTEGER = /(?:^|[:,[])\s*-?(?:\d{17}|9\d{15})/;
 /** Deeper values, which may be circular, take the slow path. */
 const MAX_CHECKED_DEPTH = 4;
 const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 
+/** Whether a parsed value has a number that may have been rounded. This is faster than a search of its text. */
+function hasLargeNumber(value: any): boolean {
+  if (typeof value === "number") return Math.abs(value) > Number.MAX_SAFE_INTEGER;
+  if (typeof value !== "object" || value === null) return false;
+  if (Array.isArray(value)) return value.some(hasLargeNumber);
+  for (const key in value) if (hasLargeNumber(value[key])) return true;
+  return false;
+}
+
 /** Like `JSON.parse`, but returns integers beyond `Number.MAX_SAFE_INTEGER` as exact `bigint`s. */
 export function parseJson(text: string): any {
   const rounded = JSON.parse(text);
-  if (!MAY_HOLD_LARGE_INTEGER.test(text)) return rounded;
+  if (!hasLargeNumber(rounded)) return rounded;
   // Parse again with the large integers quoted. They are the values whose type differs between the two results.
   const quote = (token: string) => (/^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token)) ? `"${token}"` : token);
   const merge = (value: any, quoted: any): unknown => {

@@ -3,8 +3,8 @@
 import type { CursorWriter } from "./cursor.js";
 import { BufferFullError, ConnectionError, NORMAL_CLOSURE, NoSuchStreamError, NotReplayableError, RejectedError } from "./errors.js";
 import type { EncodedSelection, Filter } from "./filter.js";
-import { parseJson } from "./json.js";
-import type { BufferOptions, Message, MessageQueue } from "./queue.js";
+import { type Message, parseMessage } from "./message.js";
+import type { BufferOptions, MessageQueue } from "./queue.js";
 import type { ConnectionHandler, Greeting, Link, Query } from "./socket.js";
 import { pinnedTime, timeParameter } from "./time.js";
 
@@ -224,8 +224,7 @@ export class StreamReader<Row> {
 
   /** Like the other handlers of messages, returns whether the reader has made progress. */
   #onRow(text: string): boolean {
-    const frame = parseJson(text), { queue } = this.#context;
-    const message: Message<Row> = { stream: this.#stream, offset: frame[0], timestamp: frame[1], row: frame[2], text };
+    const message = parseMessage<Row>(this.#stream, text), { queue } = this.#context;
     if (this.#snapshot) {
       this.#snapshot.messages.push(message);
       return this.#releaseIfComplete(this.#snapshot);

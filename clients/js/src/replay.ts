@@ -6,7 +6,7 @@ import { type EncodedSelection, type Filter, type KeyChange, type StreamSelectio
 import { type Authorization, HttpApi, brokerUrl, responseError } from "./http.js";
 import { parseJson, stringifyJson } from "./json.js";
 import { LineReader } from "./lines.js";
-import type { Message } from "./queue.js";
+import { type Message, parseMessage } from "./message.js";
 import { timeParameter } from "./time.js";
 
 const END = '{"end":true}';
@@ -166,8 +166,7 @@ export class MergedReplay<Row = Record<string, unknown>> implements AsyncIterabl
         } else if (this.#options.speed !== undefined && this.#delayOf(start[2]) > 0) {
           await sleep(this.#delayOf(start[2]), AbortSignal.any([this.#signal, response.controller.signal]));
         } else {
-          const text = line.slice(start[0].length, -1), [offset, timestamp, row] = parseJson(text);
-          const message = { stream: JSON.parse(start[1]), offset, timestamp, row, text };
+          const message = parseMessage<Row>(JSON.parse(start[1]), line.slice(start[0].length, -1));
           response.lines.advance();
           response.hasRows = true;
           this.#backoff.reset();

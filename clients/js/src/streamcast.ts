@@ -8,8 +8,8 @@ export {
 export { Feed, type FeedSubscribeOptions, type FeedSubscription, connect } from "./feed.js";
 export type { Filter, KeyChange, StreamSelection } from "./filter.js";
 export { parseJson, stringifyJson } from "./json.js";
+export type { Message } from "./message.js";
 export { type PublishOptions, Publisher, publish } from "./publisher.js";
-export type { Message } from "./queue.js";
 export type { Erasure } from "./reader.js";
 export { MergedReplay, type ReplayOptions, replay } from "./replay.js";
 export type { ConnectionOptions, Greeting } from "./socket.js";

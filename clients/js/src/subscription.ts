@@ -3,7 +3,8 @@
 import { CursorWriter } from "./cursor.js";
 import { type EncodedSelection, encodeFilter } from "./filter.js";
 import { HttpApi, socketUrl } from "./http.js";
-import { type Message, MessageQueue } from "./queue.js";
+import type { Message } from "./message.js";
+import { MessageQueue } from "./queue.js";
 import { type ReadOptions, type ReaderContext, StreamReader } from "./reader.js";
 import { type ConnectionOptions, type Greeting, ReconnectingSocket } from "./socket.js";
 

@@ -3,7 +3,7 @@ import { cpSync, rmSync } from "node:fs";
 import { test } from "node:test";
 
 import * as client from "../dist/streamcast.js";
-import { Broker, eventually, range, rows, take } from "./support.js";
+import { Broker, eventually, range, recordingSocket, rows, take } from "./support.js";
 
 const outcomes = async (sends) => (await Promise.allSettled(sends)).map(({ value, reason }) => reason?.name ?? value);
 
@@ -24,6 +24,43 @@ test("a rejected batch does not affect those behind it", async (t) => {
     assert.deepEqual(await outcomes(sends), [first, "RejectedError", first + 1, "RejectedError", "RejectedError", first + 2]);
   }
   assert.deepEqual(await broker.ids(), [1, 2, 3, 1, 2, 3]);
+});
+
+test("concurrent sends share frames, and each has its own result", async (t) => {
+  const broker = await Broker.start(t), isBad = (id) => [1, 500, 501, 2000].includes(id), stored = [];
+  for (const publisherId of [undefined, "p"]) {
+    const sent = [], publisher = broker.publish("t", { publisherId, WebSocket: recordingSocket({ sent }) });
+    const sends = range(1, 2000).map((id) => publisher.send({ id: isBad(id) ? "x" : id }));
+    const last = publisher.sendMany(rows(2001, 2002));
+    assert.deepEqual(await outcomes(sends), range(1, 2000).map((id) => (isBad(id) ? "RejectedError" : stored.push(id))));
+    assert.deepEqual(await last, [stored.push(2001), stored.push(2002)]);
+    sent.length = 0;
+    assert.deepEqual(await outcomes(range(1, 1000).map((id) => publisher.send({ id }))), range(1, 1000).map((id) => stored.push(id)));
+    assert.equal(sent.length, 1);
+  }
+  assert.deepEqual(await broker.ids(), stored);
+});
+
+test("shared frames shrink to the stream's size limit", async (t) => {
+  const broker = await Broker.start(t), symbol = "é".repeat(1000);
+  for (const [publisherId, first] of [[undefined, 1], ["p", 301]]) {
+    const publisher = broker.publish("t", { publisherId }), expected = range(first, first + 299);
+    assert.deepEqual(await outcomes(expected.map((id) => publisher.send({ id, symbol }))), expected);
+  }
+  assert.deepEqual(await broker.ids(), range(1, 600));
+});
+
+test("a shared frame whose reply is lost is stored once", async (t) => {
+  const broker = await Broker.start(t), publisher = broker.publish("t", { publisherId: "p" });
+  await publisher.send({ id: 1 });
+  broker.isMuted = true;
+  const sends = rows(2, 100).map((row) => publisher.send(row));
+  await eventually(async () => (await (await fetch(`http://127.0.0.1:${broker.port}/v1/streams/t/entries`)).json()).entries.length === 100);
+  broker.cut();
+  broker.isMuted = false;
+  sends.push(...rows(101, 200).map((row) => publisher.send(row)));
+  assert.deepEqual(await outcomes(sends), range(2, 200));
+  assert.deepEqual(await broker.ids(), range(1, 200));
 });
 
 test("a number beyond 2^53 is a double, never a rounded integer", async (t) => {

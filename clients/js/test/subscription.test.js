@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import * as client from "../dist/streamcast.js";
-import { Broker, eventually, hashPassword, ids, range, rows, take } from "./support.js";
+import { Broker, eventually, hashPassword, ids, range, recordingSocket, rows, take } from "./support.js";
 
 test("resumes across restarts, also before the first row", async (t) => {
   const broker = await Broker.start(t);
@@ -44,6 +44,65 @@ test("backs off with jitter until shouldRetry declines", async (t) => {
   await assert.rejects(take(broker.subscribe("t", { ...options, connectTimeoutMs: 1000 })), { name: "ConnectionError", code: 1006 });
   assert.deepEqual(delays.map((delayMs) => 2 ** Math.ceil(Math.log2(delayMs))), [4, 8, 16, 16]);
   assert.notEqual(delays[2], delays[3]);
+});
+
+test("a row resets the backoff, and a greeting does not", async (t) => {
+  const broker = await Broker.start(t), failures = [];
+  let greetings = 0;
+  const subscription = broker.subscribe("t", { onGreeting: () => (greetings += 1), shouldRetry: (_, count) => failures.push(count) });
+  for (const attempt of range(1, 3)) {
+    await eventually(() => greetings === attempt);
+    broker.cut();
+  }
+  await broker.insert("t", rows(1, 1));
+  await take(subscription, 1);
+  broker.cut();
+  await eventually(() => failures.length === 4);
+  assert.deepEqual(failures, [1, 2, 3, 1]);
+});
+
+test("a filter that JSON cannot represent is an error", async (t) => {
+  const broker = await Broker.start(t);
+  const values = [undefined, () => 1, new Map([["gte", 1]]), new Set([1]), Symbol("a"), NaN, /a/, new Date(NaN), [undefined], Array(1), { gte: undefined }];
+  for (const where of [...values.map((id) => ({ id })), () => true, new Map([["id", 1]]), null, [], { [Symbol("id")]: 1 }]) {
+    for (const open of [() => broker.subscribe("t", { where }), () => broker.connect().subscribe("t", { where }), () => broker.replay("t", { where })]) {
+      assert.throws(open, TypeError);
+    }
+  }
+  await broker.insert("timed", [1, 2].map((id) => ({ id, at: new Date(id) })));
+  assert.deepEqual(ids(await take(broker.subscribe("timed", { offset: 0, where: { at: { gte: new Date(2) } } }), 1)), [2]);
+});
+
+test("a quiet filter resumes from its position", async (t) => {
+  const broker = await Broker.start(t), received = [];
+  const subscription = broker.subscribe("t", { where: { symbol: "rare" }, heartbeatS: 1, WebSocket: recordingSocket({ received }) });
+  await eventually(() => subscription.greeting);
+  await broker.insert("t", rows(1, 50));
+  await eventually(() => received.includes('{"control":"position","offset":51}') && received.includes('{"control":"heartbeat"}'));
+  broker.cut();
+  await broker.insert("t", [{ id: 51, symbol: "rare" }]);
+  assert.deepEqual(ids(await take(subscription, 1)), [51]);
+  assert.equal(subscription.greeting.replay?.[0] ?? subscription.greeting.end_offset, 51);
+});
+
+test("notices arrive in order with the rows, and only once", async (t) => {
+  const broker = await Broker.start(t), events = [];
+  await broker.insert("t", rows(1, 2));
+  const subscription = broker.subscribe("t", {
+    offset: 0, onReplayEnd: ({ endOffset }) => events.push(`end ${endOffset}`), onErasure: ({ erased }) => events.push(`erased ${erased}`),
+  });
+  const consumed = (async () => {
+    for await (const { row } of subscription) if (events.push(row.id) && row.id === 4) break;
+  })();
+  await eventually(() => events.length === 3);
+  await broker.insert("t", rows(3, 3));
+  await eventually(() => events.length === 4);
+  await broker.run("erase", "t", "--offset", "2", "--yes");
+  await eventually(() => events.length === 5);
+  broker.cut();
+  await broker.insert("t", rows(4, 4));
+  await consumed;
+  assert.deepEqual(events, [1, 2, "end 3", 3, "erased 2,3", 4]);
 });
 
 test("a full buffer pauses a durable stream and ends a live-only one", async (t) => {

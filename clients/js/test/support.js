@@ -1,18 +1,20 @@
 // A real broker ($STREAMCAST_BIN) behind a TCP proxy that can drop traffic.
 
-import { execFileSync, spawn } from "node:child_process";
+import { execFile, execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { connect, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
+import { promisify } from "node:util";
 
 import * as client from "../dist/streamcast.js";
 
 const BINARY = process.env.STREAMCAST_BIN;
 /** Without a global WebSocket, the tests pass in that of the `ws` package. */
-const DEFAULTS = { WebSocket: globalThis.WebSocket ? undefined : (await import("ws")).WebSocket, minBackoffMs: 10, maxBackoffMs: 200 };
+const Socket = globalThis.WebSocket ?? (await import("ws")).WebSocket;
+const DEFAULTS = { WebSocket: globalThis.WebSocket ? undefined : Socket, minBackoffMs: 10, maxBackoffMs: 200 };
 const STREAMS = `
 [[stream]]
 name = "t"
@@ -27,6 +29,11 @@ schema = '{"properties":{"x":{"type":"number"}},"required":["x"]}'
 
 [[stream]]
 name = "timed"
+time = "at"
+schema = '{"properties":{"id":{"type":"integer"},"at":{"type":"string","format":"date-time"}},"required":["id","at"]}'
+
+[[stream]]
+name = "timed2"
 time = "at"
 schema = '{"properties":{"id":{"type":"integer"},"at":{"type":"string","format":"date-time"}},"required":["id","at"]}'
 
@@ -94,6 +101,19 @@ export class Broker {
     return client.publish(`ws://127.0.0.1:${this.proxyPort}/${name}`, this.#options(options));
   }
 
+  connect(options) {
+    return client.connect(`ws://127.0.0.1:${this.proxyPort}`, this.#options(options));
+  }
+
+  replay(streams, options) {
+    return client.replay(`ws://127.0.0.1:${this.proxyPort}`, streams, this.#options(options));
+  }
+
+  /** Runs a subcommand on the broker's data root. */
+  run(...args) {
+    return promisify(execFile)(BINARY, [...args, "--root", "data"], { cwd: this.home });
+  }
+
   /** Publishes without the proxy. */
   async insert(name, rows) {
     const publisher = client.publish(`ws://127.0.0.1:${this.port}/${name}`, this.#options());
@@ -132,6 +152,21 @@ export class Broker {
       upstream.destroy();
     });
   }
+}
+
+/** Returns a WebSocket class that appends the messages of its sockets to `sent` and `received`. */
+export function recordingSocket({ sent = [], received = [] }) {
+  return class extends Socket {
+    constructor(url) {
+      super(url);
+      this.addEventListener("message", ({ data }) => received.push(data));
+    }
+
+    send(text) {
+      sent.push(text);
+      super.send(text);
+    }
+  };
 }
 
 export const hashPassword = (input) => execFileSync(BINARY, ["keys", "password"], { input, encoding: "utf8" }).trim();
