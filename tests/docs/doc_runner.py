@@ -34,7 +34,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from harness.server import free_port
-from support import conda, postgres
+from support import conda, postgres, python_client
 from support.settings import REPOSITORY
 
 DEFAULT_PORT = "8765"
@@ -135,6 +135,11 @@ def _psql() -> str:
     return shutil.which("psql") or str(conda.programs("postgresql", postgres.VERSION) / "psql")
 
 
+@functools.cache
+def _python_client_directory() -> str:
+    return python_client.make_importable()
+
+
 class Process:
     """A child in its own process group, with its output in files."""
 
@@ -174,6 +179,7 @@ class Terminal:
         self._environment = os.environ | (environment or {}) | {
             "HOME": str(self._home),
             "PATH": f"{self._home / 'bin'}:{os.environ['PATH']}",
+            "PYTHONPATH": _python_client_directory(),
             "PYTHONUNBUFFERED": "1",
         }
         self._steps = 0

@@ -1,9 +1,9 @@
 """The example clients keep their promises across broker restarts and on long streams."""
 
-import ast
 import dataclasses
 import json
 import os
+import re
 import shutil
 
 import pytest
@@ -43,7 +43,7 @@ def test_readme_subscriber_misses_no_row_across_a_restart(signal, tmp_path):
         publish(terminal, 201, 300)
         subscriber.wait_for_output("…300}")
         lines = [line.split(" ", 1) for line in subscriber.output().splitlines()]
-        received = [(int(offset), ast.literal_eval(row)["size"]) for offset, row in lines]
+        received = [(int(offset), int(re.search(r"'size': (\d+)", row)[1])) for offset, row in lines]
         assert received == [(n, n) for n in range(1, 301)]
 
 

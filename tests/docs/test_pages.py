@@ -38,6 +38,7 @@ def test_monitoring_guide_names_existing_metrics(tmp_path):
     assert len(named) > 5
     with Terminal(tmp_path) as terminal:
         terminal.run_until_broker_starts(load(page))
+        terminal.shell("""curl -sf -X PUT http://127.0.0.1:8765/v1/streams/events/cursors/reader -d '{"offset":1}'""")
         exported = set(re.findall(r"\bstreamcast_\w+", terminal.shell("curl -s http://127.0.0.1:8765/metrics")))
     assert named - exported == set()
 
