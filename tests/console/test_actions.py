@@ -236,9 +236,9 @@ class Actions(BrokerPage):
         self.broker.admin("create", stream="shared", schema=SCHEMA)
         self.broker.insert("shared", [{"id": 1}])
         sockets = []
-        with self.page("/streams/shared", prepare=lambda page: page.on("websocket", lambda it: sockets.append(it.url))) as page:
+        with self.page("/streams/shared/tail", prepare=lambda page: page.on("websocket", lambda it: sockets.append(it.url))) as page:
             self.rows(page)
-            self.go(page, "/streams/fixed")
+            self.go(page, "/streams/fixed/tail")
             expect(page.locator("#tail-status")).to_contain_text("Subscribed")
         self.assertEqual(len(sockets), 1, sockets)
 
