@@ -41,11 +41,29 @@ def test_an_erasure_reaches_a_window_whose_revision_fails(broker):
     broker.add("trades", trade(1, 0, "CONFIDENTIAL"), trade(2, 0))
     broker.settled("bars")
     broker.add("trades", trade(3, 0, "B", size=0), trade(4, 10), trade(5, 20))
-    broker.failure("bars")
+    assert "fails on the window 20" in broker.failure("bars")
     broker.remove("trades", id=1)
     poll(lambda: broker.result("bars")["symbol"].to_pylist(), lambda symbols: "CONFIDENTIAL" not in symbols)
     broker.remove("trades", id=3)
     poll(lambda: sorted(broker.result("bars")["open"].to_pylist()), lambda opens: opens == [2, 4, 5])
+
+
+@pytest.mark.parametrize("query", [
+    "SELECT symbol, 1 / (size - lag(size) OVER (ORDER BY litelink_offset)) AS ratio FROM trades",
+    "SELECT max(symbol) AS symbol, 1 / (max(size) - 1) AS ratio FROM trades",
+])
+def test_an_erasure_that_makes_the_query_fail_withdraws_its_rows(broker, query):
+    broker.add("trades", trade(1, 0), trade(2, 1, "CONFIDENTIAL", size=2), trade(3, 2))
+    broker.create_view("v", query)
+    assert "CONFIDENTIAL" in broker.column("v", "symbol")
+    broker.remove("trades", id=2)
+    broker.failure("v")
+    assert broker.result("v").num_rows == 0
+    poll(lambda: files_containing(b"CONFIDENTIAL", read_files(broker.root)), lambda files: not files)
+    broker.remove("trades", id=1)
+    broker.remove("trades", id=3)
+    broker.add("trades", trade(4, 3, "B", size=2))
+    poll(lambda: broker.result("v")["symbol"].to_pylist(), lambda symbols: symbols[-1:] == ["B"])
 
 
 def test_a_revision_keeps_the_latest_of_rows_with_one_time(broker):

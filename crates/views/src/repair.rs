@@ -1,13 +1,13 @@
 //! Computes segments again: those that an erasure has changed, and those that rebuild the operators' state.
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use streamcast_proto::{RowBatch, ViewDefinition, ViewKind};
+use streamcast_proto::{FIRST_OFFSET, RowBatch, ViewDefinition, ViewKind};
 use streamcast_query::{ResultRows, ViewState, WindowBounds};
 
 use crate::difference::Comparison;
 use crate::holes::{Holes, restrict};
 use crate::interruption::Result;
-use crate::progress::{VIEW_RANGES, saves_state, tracks_output};
+use crate::progress::{Segment, VIEW_RANGES, saves_state, tracks_output};
 use crate::runner::Runner;
 use crate::ties::Ties;
 
@@ -61,6 +61,32 @@ impl Runner<'_> {
                 open_ties = self.repair_first_stale(state, open_ties).await?;
             }
             self.commit_progress().await?;
+        }
+        Ok(())
+    }
+
+    /// Erases the stored rows that may derive from erased rows, after the query has failed. Their segments stay stale,
+    /// so the rows return once it succeeds. A view with windows does this in [`Self::revise`].
+    pub(crate) async fn withdraw_outdated(&mut self) -> Result<()> {
+        let kind = self.definition.kind;
+        let Some(committed) = self.committed.clone().filter(|_| kind != ViewKind::Windows) else { return Ok(()) };
+        self.progress = committed;
+        self.snapshots().await?;
+        let progress = &mut self.progress;
+        let first = progress.segments().position(|it: &Segment| it.is_stale && it.holes != [0; 2]);
+        if kind == ViewKind::Aggregates && (first.is_some() || progress.needs_refresh) {
+            (progress.needs_refresh, progress.discard) = (true, FIRST_OFFSET..progress.view_end);
+            return self.discard().await;
+        }
+        let Some(first) = first else { return Ok(()) };
+        let snapshot = self.view_snapshot().await?;
+        let (holes, floor) = (Holes::of(&snapshot), snapshot.offsets.start);
+        drop(snapshot);
+        for index in first..=self.progress.earlier.len() {
+            let segment = self.progress.segment(index);
+            segment.is_stale = true;
+            let stored = segment.output.iter().flat_map(|it| holes.rows(it.start.max(floor)..it.end)).collect();
+            self.amend(stored, RowBatch::default(), None).await?;
         }
         Ok(())
     }

@@ -119,6 +119,14 @@ impl<'a> Runner<'a> {
 
     /// Returns only with an interruption, unless the view is paused.
     pub(crate) async fn run(mut self) -> Result<()> {
+        let outcome = self.maintain().await;
+        if matches!(outcome, Err(Interruption::Failed(_))) {
+            self.withdraw_outdated().await?;
+        }
+        outcome
+    }
+
+    async fn maintain(&mut self) -> Result<()> {
         let mut state = self.apply_erasures().await?;
         if self.definition.is_paused {
             self.task.report(|status| *status = self.progress.status(ViewActivity::Paused, &self.sources));

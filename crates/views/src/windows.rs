@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use streamcast_proto::{RowBatch, ViewKind};
 use streamcast_query::{QueryError, ViewState, WindowBounds, WindowsSeen};
+use streamcast_streams::rfc3339_millis;
 use streamcast_sys::now_us;
 
 use crate::difference::Comparison;
@@ -192,10 +193,13 @@ impl Runner<'_> {
             return Ok(());
         }
         let outcome = self.recompute_dirty().await;
-        if matches!(outcome, Err(Interruption::Failed(_))) {
-            self.withdraw_dirty().await?;
-        }
-        outcome
+        let Err(Interruption::Failed(reason)) = outcome else { return outcome };
+        self.withdraw_dirty().await?;
+        let dirty = self.progress.windows.dirty.ranges();
+        let [first, last] = [dirty[0].0, dirty[dirty.len() - 1].1].map(rfc3339_millis);
+        let windows =
+            if first == last { format!("the window {first}") } else { format!("a window from {first} to {last}") };
+        Err(Interruption::Failed(format!("the query fails on {windows}, after a late row or an erasure: {reason}")))
     }
 
     /// Erases the stored rows of the dirty windows that may derive from erased rows. The windows stay dirty, so their
