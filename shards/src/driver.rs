@@ -435,7 +435,9 @@ impl<A: App> ShardEventDispatcher<A> {
     /// timed out.
     pub(crate) fn dispatch(&mut self) {
         loop {
-            if let Some((id, session, ended)) = self.engine.ended.pop() {
+            if let Some((id, session, ended)) = self.engine.ended_channels.pop() {
+                self.app.closed(&mut self.engine, id, session, ended);
+            } else if let Some((id, session, ended)) = self.engine.ended.pop() {
                 self.peers[self.index].connections.fetch_sub(1, Ordering::Relaxed);
                 if let Some(session) = session {
                     self.app.closed(&mut self.engine, id, session, ended);

@@ -5,11 +5,12 @@
 
 use std::collections::VecDeque;
 use std::os::fd::{OwnedFd, RawFd};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
 use slab::Slab;
-use streamcast_proto::{push_close_frame, push_frame};
+use streamcast_proto::push_frame;
 
 use crate::connection::buffers::ConnectionBufferBudget;
 use crate::connection::chunk::OutputQueueEntry;
@@ -108,6 +109,9 @@ pub(crate) const USERSPACE_TLS: u8 = 8;
 pub(crate) const KERNEL_TLS: u8 = 16;
 /// Subscriber flag: the peer negotiated permessage-deflate.
 pub(crate) const ACCEPTS_DEFLATE: u8 = 32;
+/// Subscriber flags: it is a channel, whose carrier takes its frames, and a pass has listed it for that.
+pub(crate) const CHANNEL: u8 = 64;
+pub(crate) const LISTED: u8 = 128;
 
 /// A subscriber's entry in a feed, with everything the fan-out pass needs to send to it.
 #[derive(Debug)]
@@ -197,6 +201,14 @@ pub struct ShardEngine<S> {
     /// Connections whose next output is a replay page, in round-robin order.
     pub(crate) page_queue: VecDeque<ConnId>,
     pub(crate) ready_feeds: VecDeque<u32>,
+    /// Carriers whose channels have output, in round-robin order.
+    pub(crate) ready_carriers: VecDeque<ConnId>,
+    /// Feeds from which carriers have taken frames in this send phase.
+    pub(crate) untrimmed_feeds: Vec<u32>,
+    /// Number of the entries of `conns` that are channels.
+    pub(crate) channels: usize,
+    /// Removed channels not yet reported to the application.
+    pub(crate) ended_channels: Vec<(ConnId, S, DisconnectCause)>,
     /// Feeds whose next fan-out pass is delayed by pacing.
     pub(crate) delayed_feeds: Vec<u32>,
     pub(crate) pacer: FanoutPacer,
@@ -241,6 +253,10 @@ impl<S> ShardEngine<S> {
             send_queue: Vec::new(),
             page_queue: VecDeque::new(),
             ready_feeds: VecDeque::new(),
+            ready_carriers: VecDeque::new(),
+            untrimmed_feeds: Vec::new(),
+            channels: 0,
+            ended_channels: Vec::new(),
             delayed_feeds: Vec::new(),
             pacer: FanoutPacer::new(Instant::now()),
             deflate: ShardCompressionResources::new(Instant::now()),
@@ -255,8 +271,13 @@ impl<S> ShardEngine<S> {
         })
     }
 
-    pub(crate) fn insert(&mut self, socket: OwnedFd) -> ConnId {
+    pub(crate) fn next_generation(&mut self) -> u32 {
         self.generation = (self.generation + 1) & MAX_GENERATION;
+        self.generation
+    }
+
+    pub(crate) fn insert(&mut self, socket: OwnedFd) -> ConnId {
+        self.next_generation();
         let deadline_s = self.wheel.now_s() + self.settings.head_timeout_s;
         let index = self.conns.insert(Connection::new(socket, self.generation, deadline_s, &self.buffers)) as u32;
         let id = ConnId { index, generation: self.generation };
@@ -280,10 +301,10 @@ impl<S> ShardEngine<S> {
         self.epoll.is_some()
     }
 
-    /// Returns the number of open connections.
+    /// Returns the number of open connections, without channels.
     #[must_use]
     pub fn connections(&self) -> usize {
-        self.conns.len()
+        self.conns.len() - self.channels
     }
 
     /// Returns the application state of a connection, or `None` if it is gone or not upgraded.
@@ -303,7 +324,7 @@ impl<S> ShardEngine<S> {
         self.conn(id)?.peer_close
     }
 
-    /// Returns every upgraded connection that is not closing.
+    /// Returns every upgraded connection and channel that is not closing.
     #[must_use]
     pub fn open_connections(&self) -> Vec<ConnId> {
         let open = |(index, conn): (usize, &Connection<S>)| {
@@ -405,6 +426,9 @@ impl<S> ShardEngine<S> {
         if let Some((feed, slot)) = conn.subscription {
             self.feeds[feed as usize].slots[slot as usize].flags |= PRIVATE_OUTPUT;
         }
+        if conn.channel.is_some() {
+            return self.schedule_channel(id);
+        }
         if !conn.in_send_queue && !conn.blocked {
             conn.in_send_queue = true;
             self.send_queue.push(id);
@@ -435,6 +459,7 @@ impl<S> ShardEngine<S> {
     pub(crate) fn wake(&mut self, id: ConnId) {
         if let Some(conn) = self.conn_mut(id)
             && !conn.woken
+            && conn.channel.is_none()
         {
             conn.woken = true;
             self.woken.push(id);
@@ -502,9 +527,7 @@ impl<S> ShardEngine<S> {
         let Some(conn) = self.conn_mut(id) else { return };
         if lagging.held {
             let mut final_chunks: Vec<OutputQueueEntry> = runs.into_iter().map(OutputQueueEntry::Feed).collect();
-            let mut close = Vec::new();
-            push_close_frame(&mut close, code, reason);
-            final_chunks.push(OutputQueueEntry::Private(close));
+            final_chunks.push(conn.close_frame(code, reason));
             conn.final_chunks = Some(final_chunks.into_boxed_slice());
             conn.sent_close = Some(code);
         } else {
@@ -518,13 +541,12 @@ impl<S> ShardEngine<S> {
     fn begin_close(&mut self, id: ConnId, code: u16, reason: &str) {
         let timeout_s = self.settings.close_timeout_s;
         let deadline_s = self.wheel.now_s() + timeout_s;
+        self.close_channels(id, code);
         let Some(conn) = self.conn_mut(id) else { return };
         if conn.phase == ConnectionPhase::Closing {
             return;
         }
-        let mut close = Vec::new();
-        push_close_frame(&mut close, code, reason);
-        conn.push(OutputQueueEntry::Private(close));
+        conn.push(conn.close_frame(code, reason));
         conn.final_chunks = None;
         conn.phase = ConnectionPhase::Closing;
         conn.sent_close = Some(code);
@@ -561,7 +583,12 @@ impl<S> ShardEngine<S> {
     pub(crate) fn detach(&mut self, id: ConnId, ended: DisconnectCause) -> Option<OwnedFd> {
         self.conn(id)?;
         self.unsubscribe(id);
+        self.drop_channels(id, ended);
         let mut conn = self.conns.remove(id.index as usize);
+        if let Some(channel) = conn.channel {
+            self.on_channel_removed(id, channel.carrier, conn.session, ended);
+            return None;
+        }
         crate::tls::cipher::send_close_notify(&mut conn);
         self.counters.tls_shard_connections -= u64::from(conn.tls.is_some());
         self.counters.tls_kernel_connections -= u64::from(conn.ktls.is_some());
@@ -578,10 +605,11 @@ impl<S> ShardEngine<S> {
         };
         self.ended.push((id, conn.session.take(), cause));
         self.request_iteration();
+        let socket = Rc::into_inner(conn.socket)?;
         if ended == DisconnectCause::Peer && conn.peer_close.is_some() {
-            self.lingering.push(conn.socket, self.wheel.now_s());
+            self.lingering.push(socket, self.wheel.now_s());
             return None;
         }
-        Some(conn.socket)
+        Some(socket)
     }
 }

@@ -207,6 +207,7 @@ impl<A: App> ShardEventLoop<A> {
         let busy = engine.iteration_requested
             || engine.has_output()
             || !engine.ended.is_empty()
+            || !engine.ended_channels.is_empty()
             || !engine.drained.is_empty()
             || !engine.woken.is_empty()
             || !self.read_queue.is_empty()

@@ -320,6 +320,7 @@ impl RunningBroker {
             hands_off_upgrades: self.host.http.path_prefix.is_some(),
             is_foreign_stream: placement::foreign_stream_check(config),
             relay: None,
+            upstream: None,
             compression: config.compression,
             max_shard_filter_bytes: config.memory.max_shard_filter_bytes(),
             process: Arc::clone(&self.process),

@@ -79,6 +79,9 @@ pub(crate) enum CliError {
     #[error("the URL parameters `offset`, `where` and `columns` are only for subscribers")]
     #[diagnostic(code(invalid_option))]
     SubscriberParameter,
+    #[error("{0} needs a plain subscription to one stream; otherwise use JSON output and --named-cursor")]
+    #[diagnostic(code(invalid_option))]
+    SingleStreamOption(&'static str),
 
     #[error("--continue needs --publisher")]
     #[diagnostic(code(invalid_option))]

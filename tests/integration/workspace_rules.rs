@@ -63,6 +63,7 @@ const CONFINED: &[(&[&str], &[&str])] = &[
             "query",
             "replication",
             "seek",
+            "session",
             "streams",
             "views",
             "api",

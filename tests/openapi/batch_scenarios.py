@@ -20,6 +20,7 @@ CALLS = [
     ("POST", S + "/{}/entries", {"entries": [ONE_ROW]}), ("GET", S + "/{}/entries", None),
     ("POST", S + "/{}/erasures", {"where": {"id": 1}}), ("GET", S + "/{}/erasures", None),
     ("GET", S + "/{}/retention", None), ("PUT", S + "/{}/retention", {"maxAgeS": None}), ("GET", S + "/{}/forming", None),
+    ("GET", S + "/{}/cursors", None), ("PUT", S + "/{}/cursors/c", {"offset": 1}), ("DELETE", S + "/{}/cursors/c", None),
 ]
 VIEW = {"name": "v", "view": {"sql": "SELECT date_bin('1 hour', streamcast_ts) AS time, max(id) AS id FROM t GROUP BY 1"}}
 
@@ -126,6 +127,16 @@ async def views() -> None:
         await broker.wants(409, "stream_is_view", "PATCH", f"{S}/v", {"validator": "true"})
         await broker.wants(409, "stream_is_view", "POST", f"{S}/v/entries", {"entries": [{"id": 1}]})
         await broker.wants(409, "stream_is_view", "POST", f"{S}/latest/erasures", {"where": {"id": 1}})
+
+
+async def named_cursors() -> None:
+    async with RecordingBroker() as broker:
+        await broker.wants(400, "invalid_request", "PUT", f"{S}/t/cursors/c", {"offset": 2})
+        for hundred in range(10):
+            await asyncio.gather(*(broker.wants(200, None, "PUT", f"{S}/t/cursors/c{hundred}.{n}", {"offset": 1}) for n in range(100)))
+        await broker.wants(409, "too_many_cursors", "PUT", f"{S}/t/cursors/c", {"offset": 1})
+        await broker.wants(200, None, "DELETE", f"{S}/t/cursors/c0.0")
+        assert len((await broker.wants(200, None, "GET", f"{S}/t/cursors")).json["cursors"]) == 999
 
 
 async def taken_over() -> None:

@@ -12,7 +12,7 @@ from support.broker import AsyncTestCase
 SCENARIOS = [
     gate.unauthorized_callers, gate.rate_limited_callers, gate.callers_at_their_quota, gate.password_queue_full,
     control.invalid_requests, control.state_conflicts, control.overload, control.locked_registry, control.shutdown_in_progress,
-    batches.invalid_requests, batches.views, batches.taken_over, batches.evicted_rows,
+    batches.invalid_requests, batches.views, batches.named_cursors, batches.taken_over, batches.evicted_rows,
     batches.retention_errors, batches.locked_journal, batches.overload,
     queries.query_errors,
 ]

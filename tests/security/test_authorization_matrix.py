@@ -84,6 +84,9 @@ CALLS = [
     ApiCall("PUT", "/v1/streams/{stream}/retention", ("control.mutate", OURS), 200, {"maxAgeS": 86_400}),
     # The stream is not a view. tests/views checks the grant for one that is.
     ApiCall("GET", "/v1/streams/{stream}/forming", ("data.read", OURS), 409),
+    ApiCall("GET", "/v1/streams/{stream}/cursors", ("data.read", OURS), 200),
+    ApiCall("PUT", "/v1/streams/{stream}/cursors/{name}", ("data.read", OURS), 200, {"offset": 1}),
+    ApiCall("DELETE", "/v1/streams/{stream}/cursors/{name}", ("data.read", OURS), 200),
     QUERY,
     QUERY._replace(method="GET", head=False),
     # Must be the last call on a created stream.

@@ -161,6 +161,7 @@ fn prepare(job: &SubprocessJob, suite: &str) -> Result {
             .into_iter()
             .try_for_each(|server| setup::ensure_server(job, server))
             .and_then(|()| setup::ensure_chromium(job)),
+        "docs" | "python_client" => job.run(&mut cargo::checked("build --workspace --lib")?),
         "relay" => setup::ensure_program(job, "ip", "iproute2"),
         "iceberg" => job.run(&mut cargo::checked("build --workspace --example lake_table")?),
         _ => Ok(()),
@@ -180,6 +181,7 @@ fn pytest(suites: &[&str], full: bool) -> Command {
         .env("PATH", path)
         .env("STREAMCAST_BIN", broker_binary())
         .env("RUST_EXAMPLES", cargo::checked_dir().join("examples"))
+        .env("PYTHON_CLIENT_MODULE", cargo::checked_dir().join("libstreamcast_python.so"))
         .env("LAKE_TABLE", cargo::checked_dir().join("examples/lake_table"));
     command
 }

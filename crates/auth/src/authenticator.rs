@@ -86,8 +86,19 @@ pub struct WebSocketAuthorization {
     pub principal: Principal,
     /// Action that the connection performs: reading or publishing.
     pub action: AuthAction,
-    /// Name of the stream that the connection was authorized for.
-    pub stream: String,
+    /// Name of the stream that the connection was authorized for; `None` if any stream will do.
+    pub stream: Option<String>,
+}
+
+impl WebSocketAuthorization {
+    /// Returns whether `principal` may perform the action.
+    #[must_use]
+    pub fn is_granted_to(&self, principal: &Principal) -> bool {
+        match &self.stream {
+            Some(stream) => principal.allows(self.action, AuthResource::Stream(stream)),
+            None => principal.may_allow(self.action),
+        }
+    }
 }
 
 /// Authenticates requests against the current policy. Clones share their state and can be used on any thread.
@@ -252,7 +263,7 @@ impl Authenticator {
     pub fn revalidate(&self, grant: &WebSocketAuthorization) -> Option<Principal> {
         let Some(policy) = self.0.policy() else { return Some(grant.principal.clone()) };
         let updated = policy.revalidate(&grant.principal, SystemTime::now());
-        updated.filter(|updated| updated.allows(grant.action, AuthResource::Stream(&grant.stream)))
+        updated.filter(|updated| grant.is_granted_to(updated))
     }
 
     /// Returns the table of quota accounts.

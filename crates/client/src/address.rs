@@ -298,6 +298,11 @@ impl StreamAddress {
         )
     }
 
+    /// Builds the request target of a multiplexed connection to the broker.
+    pub(crate) fn multiplex_target(&self) -> String {
+        format!("{}/?multiplex", self.prefix)
+    }
+
     /// Returns the range parameters that still apply when a read continues at an offset.
     pub(crate) fn continued_range(&self) -> RangeParams {
         let since = self.range.since().filter(|_| self.has_event_time);

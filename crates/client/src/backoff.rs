@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 
+use crate::control::typed::ApiError;
+
 /// Maximum delay between two attempts.
 const MAX_DELAY: Duration = Duration::from_secs(10);
 /// Upper bound of the delay before the first retry.
@@ -43,6 +45,26 @@ impl RetryBackoff {
             return self.reset();
         }
         self.failing_since = self.failing_since.map(|since| since + time);
+    }
+
+    /// Whether there has been a failure since the last success.
+    pub(crate) fn is_failing(&self) -> bool {
+        self.failing_since.is_some()
+    }
+
+    /// Repeats an HTTP call while it fails for a reason that may pass.
+    pub(crate) async fn retry<T, F>(mut self, mut call: impl FnMut() -> F) -> Result<T, ApiError>
+    where
+        F: Future<Output = Result<T, ApiError>>,
+    {
+        loop {
+            match call().await {
+                Err(error) if error.is_retryable() => {
+                    tokio::time::sleep(self.next_delay(Instant::now()).ok_or(error)?).await
+                }
+                outcome => return outcome,
+            }
+        }
     }
 
     /// Resets the delay and the retry timeout after a success.

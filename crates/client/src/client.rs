@@ -42,6 +42,18 @@ pub struct ClientBuilder {
 }
 
 impl Client {
+    /// Creates a client for the broker of a stream's address, without connecting.
+    ///
+    /// # Errors
+    /// As [`ClientBuilder::build`].
+    pub fn for_address(
+        address: StreamAddress,
+        connection: ConnectionOptions,
+        wait: Duration,
+    ) -> Result<Self, ClientError> {
+        ClientBuilder { address: Ok(address), connection, trust: None, connect_retry_timeout: wait }.build()
+    }
+
     /// Creates a client with default settings, without connecting.
     ///
     /// # Errors

@@ -134,7 +134,7 @@ impl BrokerConnection {
         let _ = timeout(limit, async { while self.next_frame().await.is_ok() {} }).await;
     }
 
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<DataFrame, ClientError>> {
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<DataFrame, ClientError>> {
         loop {
             self.write(cx)?;
             match Pin::new(&mut self.socket).poll_next(cx) {

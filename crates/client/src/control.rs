@@ -1,6 +1,8 @@
 //! HTTP client for the broker's control API (docs/reference/http-api.md#control-api), also used to read pages of rows.
 
 pub(crate) mod admin;
+pub(crate) mod bulk;
+pub(crate) mod cursors;
 pub(crate) mod erase;
 pub(crate) mod query;
 pub(crate) mod typed;

@@ -55,6 +55,10 @@ pub enum ClientError {
     #[error(transparent)]
     #[diagnostic(transparent)]
     Http(#[from] HttpStatusError),
+    /// Error: the broker has refused an HTTP request that a feed or a merged replay needs.
+    #[error("{0}")]
+    #[diagnostic(code(request_failed))]
+    Api(Box<crate::ApiError>),
     /// Error: the connection ended before a complete HTTP response arrived.
     #[error("the connection ended without an HTTP response")]
     #[diagnostic(code(no_http_response), help("If the broker uses TLS, connect with wss:// or https://."))]
@@ -128,6 +132,7 @@ impl ClientError {
             | Self::ConnectionLost(_)
             | Self::CommitFailed(_) => true,
             Self::Closed(closed) => closed.is_retryable(),
+            Self::Api(error) => error.is_retryable(),
             // Retry on HTTP 429, 502, 503 and 504. They are transient, coming from a proxy or from a broker that is
             // overloaded, starting or stopping.
             Self::Http(error) => matches!(error.status(), 429 | 502 | 503 | 504),

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | Publish | [`Client::publisher`] | [`publish_input`] for JSON Lines, [`PublisherConnection`] |
 //! | Subscribe | [`Client::subscription`] | [`ResumingSubscriber`], [`SubscriberConnection`] |
+//! | Follow many streams on one connection, or replay them merged | [`Client::feed`], [`Client::replay`] | |
 //! | Publish and process in a database transaction (features `sqlite`, `postgres`) | `Client::outbox`, `Client::inbox` | |
 //! | Insert and read over HTTP | [`Client::insert`], [`Client::read`] | [`ControlApiClient`] |
 //! | Query | [`Client::query`] | [`ControlApiClient::query`] |
@@ -47,6 +48,7 @@ mod client;
 mod connection;
 mod control;
 mod error;
+mod feed;
 #[cfg(feature = "history")]
 mod history;
 mod publish;
@@ -62,6 +64,8 @@ pub use arrow;
 pub use client::{Client, ClientBuilder};
 pub use connection::ConnectionOptions;
 pub use control::admin::AdminOutcome;
+pub use control::bulk::BulkInsert;
+pub use control::cursors::NamedCursor;
 pub use control::erase::RowSelection;
 pub use control::query::{QueryEvent, QueryResponse};
 pub use control::typed::{
@@ -69,6 +73,10 @@ pub use control::typed::{
 };
 pub use control::{ControlApiClient, ControlApiResponse, RevisionPrecondition};
 pub use error::{ClientError, HttpStatusError, PublisherMarkMismatch};
+pub use feed::event::{FeedEvent, Source, SubscriptionId};
+pub use feed::live::Feed;
+pub use feed::options::SubscribeOptions;
+pub use feed::replay::MergedReplay;
 #[cfg(feature = "history")]
 pub use history::{
     AsOf, CatchUpOptions, HistoryError, LiveView, LiveViewBuilder, RecordBatches, Scan, Snapshot, SnapshotBuilder,
@@ -97,8 +105,8 @@ pub use store::{
     transaction::{Store, StoreOptions, Transaction},
 };
 pub use streamcast_proto::{
-    DecodedCloseReason, FrameDecodeError, GreetingFrame, NotReplayableReason, PublishReply, PublisherProcessIdentity,
-    PublisherResumePosition, ReceivedCloseFrame, StreamProgress, TimeBound,
+    DecodedCloseReason, ErasureNotice, FrameDecodeError, GreetingFrame, KeyChange, NotReplayableReason, PublishReply,
+    PublisherProcessIdentity, PublisherResumePosition, ReceivedCloseFrame, StreamProgress, TimeBound,
 };
 #[cfg(feature = "history")]
 pub use streamcast_query::{QueryError, QueryLimits};

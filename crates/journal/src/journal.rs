@@ -338,6 +338,7 @@ pub(super) fn init_row_state(
     for load in loads::read(connection, record.id, i64::MIN)?.into_iter().filter(|load| load.is_backfill) {
         shared.backfills.add(load.offsets);
     }
+    crate::storage::cursors::load(connection, record.id, &shared.cursors)?;
     shared.set_offset_gaps(holes::gaps(connection, record.id)?);
     shared.gap_end.store(holes::gap_end(connection, record.id)?, std::sync::atomic::Ordering::Relaxed);
     Ok(())

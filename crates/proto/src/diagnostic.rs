@@ -39,6 +39,11 @@ pub trait DiagnosticDisplayExt: Diagnostic {
         })
     }
 
+    /// Returns the code, if any.
+    fn code_text(&self) -> Option<String> {
+        self.code().map(|code| code.to_string())
+    }
+
     /// Returns the advice, if any. As a `tracing` field, `None` is omitted from the line.
     fn help_text(&self) -> Option<String> {
         self.help().map(|help| help.to_string())

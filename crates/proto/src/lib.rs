@@ -72,6 +72,7 @@ pub use filter::compile::CompiledFilter;
 pub use filter::conflation_key::{ConflationKey, UnknownKeyColumn};
 pub use filter::field_path::FieldPath;
 pub use filter::filter_index::FilterIndex;
+pub use filter::key_change::{ChangedFilter, KeyChange, MAX_FILTER_BYTES};
 pub use filter::parse::{FilterError, ParsedRowFilter};
 pub use filter::projection::{FrameProjector, ProjectionError, RowProjection, RowProjector};
 pub use filter::value_index::{FilterCandidateRows, RowsByColumnValueIndex};
@@ -119,11 +120,13 @@ pub use wire::MAX_SQL_BYTES;
 pub use wire::batch::RowBatch;
 pub use wire::close::decode::{DecodedCloseReason, NotReplayableReason, ReceivedCloseFrame};
 pub use wire::close::{MAX_CLOSE_REASON_BYTES, WebSocketCloseReason};
+pub use wire::control::{CONTROL_SUBPROTOCOL, ControlMessage, ErasureNotice, Notices};
 pub use wire::error::FrameDecodeError;
 pub use wire::greeting::{
-    BorrowedGreetingFrame, GreetingFrame, HEARTBEAT_MESSAGE, PublisherResumePosition, PublisherResumePositionRef,
-    SnapshotSummary,
+    BorrowedGreetingFrame, GreetingFrame, HEARTBEAT_MESSAGE, MULTIPLEX_GREETING, PublisherResumePosition,
+    PublisherResumePositionRef, SnapshotSummary,
 };
+pub use wire::multiplex::{MAX_REQUEST_BYTES, MultiplexOperation, MultiplexRequest, SubscriptionRequest};
 pub use wire::progress::StreamProgress;
 pub use wire::publish::{
     PublishFrame, PublishFrameError, PublishFrameFormat, PublishFrameParser, SequenceNumber, canonical_size_limit,
@@ -140,5 +143,5 @@ pub use wire::row::{
 pub use wire::run::{DIGEST_RUN_ID, PublisherProcessIdentity, RUN_HEADER, split_digest};
 pub use wire::target::{
     ConflationQueryParams, InvalidRequestTarget, MAX_PUBLISHER_ID_BYTES, OffsetQueryParam, RequestTarget, WireFormat,
-    is_managed_name, parse_target, percent_decode, target_access,
+    has_parameter, is_managed_name, parse_target, percent_decode, target_access,
 };

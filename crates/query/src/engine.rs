@@ -19,6 +19,7 @@ use tokio::time::{Instant, Sleep, sleep_until, timeout, timeout_at};
 
 use crate::error::QueryError;
 use crate::output::{OutputFormat, ResultEncoder, split_batch};
+use crate::replay::{MergedReplay, MergedRows};
 use crate::sandbox::{CancellationToken, QueryControl, QueryHeap};
 use crate::scan::FileCache;
 use crate::session::SessionTemplate;
@@ -30,6 +31,10 @@ const STACK_BYTES: usize = 128 << 20;
 
 /// Time for which a query waits for another to end before it is refused.
 const ADMISSION_WAIT: Duration = Duration::from_secs(1);
+
+/// A merged replay waits for its client for this many times as long as it took to start, which bounds the cost of
+/// starting it again.
+const REPLAY_WAIT_FACTOR: u32 = 4;
 
 /// Output is sent once it reaches this size, so a smaller result is one chunk or an error.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -78,6 +83,8 @@ type StreamCheck = Arc<dyn Fn(&str, bool) -> bool + Send + Sync>;
 pub struct QueryRequest {
     /// A query, `EXPLAIN`, `DESCRIBE` or `SHOW TABLES` (docs/reference/sql.md).
     pub sql: String,
+    /// If set, it takes the place of the statement.
+    pub replay: Option<MergedReplay>,
     /// The values of `$1`, `$2` and so on (docs/reference/sql.md#parameters).
     pub parameters: Vec<serde_json::Value>,
     /// Whether to plan the statement without running it. The result then has no rows, and begins with a column for
@@ -105,6 +112,7 @@ impl QueryRequest {
     pub fn new(sql: impl Into<String>, format: OutputFormat) -> Self {
         Self {
             sql: sql.into(),
+            replay: None,
             parameters: Vec::new(),
             describes: false,
             user: "streamcast".to_owned(),
@@ -323,6 +331,11 @@ async fn run_query(
     let slot = slot.ok().and_then(Result::ok).ok_or_else(busy)?;
     let control = Arc::new(QueryControl::new(cancellation.clone(), heap.clone(), Some(slot)));
     let template = resources.template().await?;
+    if let Some(replay) = &request.replay {
+        let started = Instant::now();
+        let rows = MergedRows::open(replay, request, (template, source, &resources.files), &control).await?;
+        return send_replay((rows, control), replay.may_stop_early.then_some(started), sender).await;
+    }
     let mut batches = template.execute(source, request, &resources.files, &control).await?;
     let mut encoder = ResultEncoder::new(request.format, &batches.schema())?;
     let mut chunk = Vec::new();
@@ -346,6 +359,31 @@ async fn run_query(
 
 /// The encoded result of a query, in chunks. Dropping it cancels the query.
 ///
+/// Sends a merged replay. If it was `started` by a client that resumes it, a slow client gets only a part, so that it
+/// does not keep other queries waiting.
+async fn send_replay(
+    (mut rows, control): (MergedRows, Arc<QueryControl>),
+    started: Option<Instant>,
+    sender: &mpsc::Sender<OutputMessage>,
+) -> Result<(), QueryError> {
+    let mut next = rows.next_chunk().await?;
+    let mut allowed_wait = started.map_or(MAX_TIMEOUT, |at| (REPLAY_WAIT_FACTOR * at.elapsed()).max(ADMISSION_WAIT));
+    while let Some(chunk) = next.take() {
+        let waiting_since = Instant::now();
+        let Ok(permit) = timeout(allowed_wait, sender.reserve()).await else {
+            drop((rows, control));
+            let _ = sender.send(Ok(Some(chunk.into()))).await;
+            return Ok(());
+        };
+        let Ok(permit) = permit else { break };
+        permit.send(Ok(Some(chunk.into())));
+        allowed_wait = allowed_wait.saturating_sub(waiting_since.elapsed());
+        throttle();
+        next = rows.next_chunk().await?;
+    }
+    Ok(())
+}
+
 /// An error is the last item, and means that the chunks before it are not the complete result.
 pub struct QueryOutput {
     first: Option<Bytes>,

@@ -54,6 +54,7 @@ mod message;
 mod output;
 pub mod postgres;
 mod published;
+mod replay;
 mod sandbox;
 mod scan;
 mod series;
@@ -69,4 +70,5 @@ pub use incremental::{
 };
 pub use output::OutputFormat;
 pub use published::{PublishedSource, PublishedStream};
+pub use replay::MergedReplay;
 pub use source::{LogSnapshot, RowPage, RowPageReader, StreamSnapshot, StreamSource, UnsealedRows};

@@ -18,6 +18,14 @@ use crate::error::QueryError;
 /// is cancelled.
 #[async_trait]
 pub trait StreamSource: Send + Sync {
+    /// Returns the name of a stream's event-time column, if it has one.
+    ///
+    /// # Errors
+    /// Fails if the source does not know.
+    fn event_time_column(&self, _stream: &str) -> Result<Option<String>, QueryError> {
+        Err(QueryError::Invalid("a merged replay needs a running broker".to_owned()))
+    }
+
     /// Returns the names of the streams that may have a table, whether or not the caller may read them.
     ///
     /// # Errors

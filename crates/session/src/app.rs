@@ -9,12 +9,13 @@ use std::time::{Duration, Instant};
 
 use streamcast_journal::{AppendRequest, WriterJob};
 use streamcast_proto::{
-    InvalidRequestTarget, MAX_CLOSE_REASON_BYTES, OPCODE_TEXT, PublishFrameParser, PublisherProcessIdentity,
-    RUN_HEADER, RequestTarget, RowFieldIndex, WebSocketCloseReason, is_managed_name, parse_target, push_frame,
+    CONTROL_SUBPROTOCOL, InvalidRequestTarget, MAX_CLOSE_REASON_BYTES, OPCODE_TEXT, PublishFrameParser,
+    PublisherProcessIdentity, RUN_HEADER, RequestTarget, RowFieldIndex, WebSocketCloseReason, is_managed_name,
+    parse_target, push_frame,
 };
 use streamcast_shards::{
     App, ConnId, DisconnectCause, LaggingSubscriber, ShardCommand, ShardEngine, UpgradeDecision, UpgradeRequest,
-    WebSocketViolation, negotiate_deflate,
+    WebSocketViolation, negotiate_deflate, select_subprotocol,
 };
 use streamcast_sys::{LogRateLimiter, ShardCounters, WebSocketCloseCause};
 
@@ -29,6 +30,8 @@ use crate::job_batch::WriterJobBatch;
 use crate::leadership::PendingRefusals;
 use crate::message::{GlobalConnectionId, LIVE_ORIGIN_NONE, SessionInboxMessage};
 use crate::metrics::close_cause;
+use crate::multiplex::pattern::PatternSession;
+use crate::multiplex::{CarrierSession, ChannelTable};
 use crate::output::is_compressible;
 use crate::publisher::PublisherSession;
 use crate::quotas::ConnectionQuotaTable;
@@ -46,6 +49,10 @@ pub enum ConnectionSession {
     Publisher(Box<PublisherSession>),
     /// A connection that receives rows.
     Subscriber(Box<SubscriberSession>),
+    /// A multiplexed connection. Each of its subscriptions is a channel with a session of its own.
+    Carrier(Box<CarrierSession>),
+    /// A subscription to the names of the streams that match a pattern.
+    Pattern(Box<PatternSession>),
     /// The session has ended and only the close frame remains to be sent.
     Refused,
     /// A subscriber that was dropped as too slow and is already counted as closed in the metrics. Only its queued
@@ -64,7 +71,7 @@ pub struct PubSubSessionHandler {
     pub(super) context: SessionDependencies,
     /// This shard's snapshot of the served streams. `hubs` holds each stream's fan-out state at the same index.
     pub(super) streams: Arc<ServedStreamsSnapshot>,
-    streams_version: u64,
+    pub(super) streams_version: u64,
     /// Value of the broker-wide counter of row erasures when this shard last checked for new ones.
     pub(super) erasures_seen: u64,
     /// Set at broker shutdown: committed rows of durable streams that are still in the shard's inbox are discarded
@@ -94,6 +101,9 @@ pub struct PubSubSessionHandler {
     pub(super) refusals: PendingRefusals,
     /// Subscribers that requested progress messages. Entries may be up to a second stale.
     pub(super) progress_subscribers: Vec<ConnId>,
+    /// Subscribers that requested position notices. Entries may be up to a second stale.
+    pub(super) position_subscribers: Vec<ConnId>,
+    pub(super) channels: ChannelTable,
     job_batch: WriterJobBatch,
 }
 
@@ -131,13 +141,15 @@ impl PubSubSessionHandler {
             conflated_bytes: 0,
             refusals: PendingRefusals::default(),
             progress_subscribers: Vec::new(),
+            position_subscribers: Vec::new(),
+            channels: ChannelTable::default(),
         };
         app.refresh_streams();
         app
     }
 
     /// Refreshes this shard's snapshot of the served streams, and creates the fan-out state of any new stream.
-    fn refresh_streams(&mut self) {
+    pub(super) fn refresh_streams(&mut self) {
         if self.context.streams.refresh(&mut self.streams_version, &mut self.streams) {
             let (known, new) = self.streams.entries().split_at(self.hubs.len());
             for (hub, stream) in self.hubs.iter_mut().zip(known).filter(|(hub, it)| !Arc::ptr_eq(&hub.stream, it)) {
@@ -244,6 +256,21 @@ impl PubSubSessionHandler {
         Err(WebSocketCloseReason::NoSuchStream { serves })
     }
 
+    pub(super) fn begin_or_refuse(
+        &mut self,
+        engine: &mut PubSubShardEngine,
+        id: ConnId,
+        (target, run): (Result<RequestTarget, InvalidRequestTarget>, PublisherProcessIdentity),
+    ) {
+        let target = match target {
+            Ok(target) if self.needs_leadership_check(&target) => return self.defer_refusal(engine, id, target),
+            target => target,
+        };
+        if let Err(reason) = self.begin(engine, id, (target, run)) {
+            self.refuse(engine, id, &reason);
+        }
+    }
+
     pub(super) fn begin(
         &mut self,
         engine: &mut PubSubShardEngine,
@@ -254,6 +281,10 @@ impl PubSubSessionHandler {
             return Err(self.stop_reason());
         }
         let target = parsed.map_err(|bad| WebSocketCloseReason::BadRequest { detail: bad.detail })?;
+        if target.multiplex {
+            self.begin_carrier(engine, id, target.heartbeat_s);
+            return Ok(());
+        }
         let stream = self.route(id, &target)?;
         if target.publish {
             if stream.is_read_only_replica() {
@@ -355,8 +386,13 @@ impl App for PubSubSessionHandler {
             engine.set_client(id, account.client_id());
         }
         let run = head.values(RUN_HEADER).find_map(PublisherProcessIdentity::parse).unwrap_or_default();
-        let target = parse_target(&head.target);
-        self.handover.insert(engine, id, head, (target.as_ref().ok(), run));
+        let mut raw_target = head.target.clone();
+        if select_subprotocol(head.values("sec-websocket-protocol"), &head.target) == Some(CONTROL_SUBPROTOCOL) {
+            raw_target.push(if raw_target.contains(&b'?') { b'&' } else { b'?' });
+            raw_target.extend_from_slice(b"control=replay_end");
+        }
+        let target = parse_target(&raw_target);
+        self.handover.insert(engine, (id, head), raw_target, (target.as_ref().ok(), run));
         ConnectionSession::Opening(Box::new((target, run)))
     }
 
@@ -366,20 +402,15 @@ impl App for PubSubSessionHandler {
         let Some(session) = engine.session(id) else { return };
         let ConnectionSession::Opening(parsed) = std::mem::replace(session, ConnectionSession::Refused) else { return };
         let (target, run) = *parsed;
-        let target = match target {
-            Ok(target) if self.needs_leadership_check(&target) => return self.defer_refusal(engine, id, target),
-            target => target,
-        };
-        if let Err(reason) = self.begin(engine, id, (target, run)) {
-            self.refuse(engine, id, &reason);
-        }
+        self.begin_or_refuse(engine, id, (target, run));
     }
 
     fn message(&mut self, engine: &mut PubSubShardEngine, id: ConnId, payload: &mut [u8], _text: bool) {
-        // Only publishers send data, so ignore WebSocket messages from subscribers (docs/reference/protocol.md,
-        // "Transport").
-        if matches!(engine.session(id), Some(ConnectionSession::Publisher(_))) {
-            self.publish(engine, id, payload);
+        // Messages from subscribers are ignored (docs/reference/protocol.md, "Transport").
+        match engine.session(id) {
+            Some(ConnectionSession::Publisher(_)) => self.publish(engine, id, payload),
+            Some(ConnectionSession::Carrier(_)) => self.on_request(engine, id, payload),
+            _ => {}
         }
     }
 
@@ -428,7 +459,8 @@ impl App for PubSubSessionHandler {
         self.grants.remove(id);
         self.quotas.remove(id);
         self.handover.remove(id);
-        if !session.is_dropped() {
+        let is_channel = self.on_channel_closed(engine, id);
+        if !session.is_dropped() && !is_channel {
             self.count_closed(close_cause(ended));
         }
         match session {
@@ -437,7 +469,7 @@ impl App for PubSubSessionHandler {
                 self.hubs[subscriber.stream().index as usize].subscribers.remove(&id);
                 subscriber.detach_from_stream();
             }
-            ConnectionSession::Opening(_) | ConnectionSession::Refused | ConnectionSession::Dropped => {}
+            _ => {}
         }
     }
 
@@ -511,6 +543,8 @@ impl App for PubSubSessionHandler {
             SessionInboxMessage::CapacityAvailable { stream } => self.retry_waiting_publishers(engine, stream),
             SessionInboxMessage::Resolved { conn, resolution } => self.on_resolved(engine, conn, resolution),
             SessionInboxMessage::Page { conn, page } => self.on_page(engine, conn, page),
+            SessionInboxMessage::Erasures { conn, until, page } => self.on_erasures(engine, conn, until, page),
+            SessionInboxMessage::StreamRelayed { conn, outcome } => self.on_stream_relayed(engine, conn, outcome),
             SessionInboxMessage::Range { conn, event } => self.on_range_event(engine, conn, event),
             SessionInboxMessage::Query(query) => self.answer(engine, query),
             SessionInboxMessage::StopPublishers { stream, done } => {
@@ -537,6 +571,7 @@ impl App for PubSubSessionHandler {
 
     fn before_send(&mut self, engine: &mut PubSubShardEngine) {
         self.apply_announced_erasures(engine);
+        self.apply_waiting_changes(engine);
     }
 
     fn input_processed(&mut self) {
@@ -549,6 +584,8 @@ impl App for PubSubSessionHandler {
         self.measure_backpressured(engine);
         self.measure_lag(engine);
         self.report_progress(engine);
+        self.report_positions(engine);
+        self.report_matching_streams(engine);
         self.close_expired_sessions(engine);
         self.conflated_bytes = self.hubs.iter().map(StreamFanoutHub::conflated_bytes).sum::<usize>() as u64;
     }

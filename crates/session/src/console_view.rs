@@ -26,7 +26,7 @@ impl ConsoleView {
     /// Returns `None` if `grant` is for another stream, or if its principal may see every stream.
     pub(crate) fn of(grant: &WebSocketAuthorization) -> Option<Self> {
         // The path `//name` reaches the stream `name`.
-        if grant.stream.trim_start_matches('/') != CONSOLE_STREAM {
+        if grant.stream.as_deref()?.trim_start_matches('/') != CONSOLE_STREAM {
             return None;
         }
         let grants = grant.principal.grants();

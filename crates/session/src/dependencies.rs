@@ -9,7 +9,7 @@ use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_sys::{NodeStatus, ProcessState, Watched};
 
 use crate::message::SessionInboxMessage;
-use crate::relay::RelayInterestSender;
+use crate::relay::{RelayInterestSender, UpstreamDirectory};
 use crate::stream_table::SharedServedStreams;
 
 /// Returns whether another replication group serves the stream with this name.
@@ -41,6 +41,8 @@ pub struct SessionDependencies {
     pub is_foreign_stream: Option<ForeignStreamCheck>,
     /// Set on a relay, whose shards serve only the subscribers of streams that it already receives.
     pub relay: Option<RelayInterestSender>,
+    /// Set on a relay, for the streams that multiplexed connections request.
+    pub upstream: Option<Arc<dyn UpstreamDirectory>>,
     /// Whether to accept permessage-deflate offers from subscribers.
     pub compression: bool,
     /// Memory limit for the filters of all subscribers on the shard, in bytes.

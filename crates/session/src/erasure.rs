@@ -68,6 +68,9 @@ impl PubSubSessionHandler {
         if block.bypasses_feeds {
             return self.pass_load(engine, stream, block.end_offset);
         }
+        if !block.erased_offsets.is_empty() {
+            self.replay_for_erasure_notices(engine, stream);
+        }
         self.append(engine, stream, block);
         let erased = self.hubs[stream as usize].stream.erased.highest.load(Relaxed);
         if !block.erased_offsets.is_empty() {

@@ -51,6 +51,37 @@ impl ConnectionGrantTable {
         self.unchecked.push(id);
     }
 
+    /// Gives the channel `id` a grant to read `stream`, if the principal of its `carrier` has one under the current
+    /// policy. Returns whether it may read.
+    pub(super) fn extend(
+        &mut self,
+        authenticator: &Authenticator,
+        (carrier, id): (ConnId, ConnId),
+        stream: Option<&str>,
+    ) -> bool {
+        let Some(ConnectionAccessGrant { grant, client, .. }) = self.by_conn.get(&carrier) else { return true };
+        let (wanted, client) = (WebSocketAuthorization { stream: stream.map(str::to_owned), ..grant.clone() }, *client);
+        let principal = authenticator.revalidate(&wanted);
+        authenticator.log_access(&AccessEvent {
+            principal: Some(&wanted.principal),
+            presented: None,
+            peer: client,
+            operation: "subscribe",
+            resource: stream.unwrap_or("/"),
+            status: if principal.is_some() { 101 } else { 403 },
+        });
+        let Some(principal) = principal else { return false };
+        let grant = WebSocketAuthorization { principal, ..wanted };
+        self.by_conn.insert(id, ConnectionAccessGrant { grant, client, expires_at: None });
+        self.unchecked.push(id);
+        true
+    }
+
+    /// Returns the connection's principal under the current policy; `None` without a policy or after a revocation.
+    pub(super) fn current_principal(&self, authenticator: &Authenticator, id: ConnId) -> Option<Principal> {
+        authenticator.revalidate(&self.by_conn.get(&id)?.grant)
+    }
+
     /// Whether the connection's principal may also access `stream`, and so may be shown its name.
     pub(super) fn allows_stream(&self, id: ConnId, stream: &str) -> bool {
         self.by_conn.get(&id).is_none_or(|ConnectionAccessGrant { grant, .. }| {
@@ -179,7 +210,7 @@ impl PubSubSessionHandler {
         }
         if self.context.relay.is_some() {
             let (stream, publish) = target_access(&head.target);
-            if publish || self.streams.find(&stream).is_none() {
+            if publish || stream.is_some_and(|stream| self.streams.find(&stream).is_none()) {
                 return UpgradeDecision::HandOff;
             }
             // Without a policy, a ticket is the upstream server's, and a subscriber needs none.
@@ -189,8 +220,9 @@ impl PubSubSessionHandler {
         }
         if self.context.node.get().is_replicated() {
             // The router lets the request wait if a new leader has yet to take over the stream.
-            let (stream, _) = target_access(&head.target);
-            if self.streams.find(&stream).map_or(self.streams.is_reserved(&stream), |stream| stream.is_replica) {
+            if let (Some(stream), _) = target_access(&head.target)
+                && self.streams.find(&stream).map_or(self.streams.is_reserved(&stream), |stream| stream.is_replica)
+            {
                 return UpgradeDecision::HandOff;
             }
         }
@@ -224,11 +256,12 @@ impl PubSubSessionHandler {
             NonBlockingAuthResult::Authenticated(principal) => {
                 let (stream, publish) = target_access(&head.target);
                 let action = if publish { AuthAction::DataPublish } else { AuthAction::DataRead };
-                if !principal.allows(action, AuthResource::Stream(&stream)) {
+                let grant = WebSocketAuthorization { principal, action, stream };
+                if !grant.is_granted_to(&grant.principal) {
                     return UpgradeDecision::HandOff;
                 }
                 let client = authenticator.client_address(&request);
-                let Some(admission) = WebSocketAdmission::try_new(authenticator, &principal, client) else {
+                let Some(admission) = WebSocketAdmission::try_new(authenticator, &grant.principal, client) else {
                     return UpgradeDecision::HandOff;
                 };
                 if !authenticator.has_policy() {
@@ -236,16 +269,15 @@ impl PubSubSessionHandler {
                     return UpgradeDecision::Accept;
                 }
                 authenticator.log_access(&AccessEvent {
-                    principal: Some(&principal),
+                    principal: Some(&grant.principal),
                     presented: None,
                     peer: client,
                     operation: if publish { "publish" } else { "subscribe" },
-                    resource: &stream,
+                    resource: grant.stream.as_deref().unwrap_or("/"),
                     status: 101,
                 });
                 head.target = without_ticket(&head.target);
-                let grant = Some(WebSocketAuthorization { principal, action, stream });
-                head.auth = WebSocketAdmission { grant, ..admission }.attach();
+                head.auth = WebSocketAdmission { grant: Some(grant), ..admission }.attach();
                 UpgradeDecision::Accept
             }
             NonBlockingAuthResult::NeedsVerification(check) => {
@@ -266,7 +298,7 @@ impl PubSubSessionHandler {
                 presented: None,
                 peer: *client,
                 operation: "claim_publisher",
-                resource: &grant.stream,
+                resource: grant.stream.as_deref().unwrap_or_default(),
                 status: 403,
             });
         }
@@ -310,8 +342,11 @@ mod tests {
 
     fn head(expires: Option<SystemTime>) -> UpgradeRequest {
         let principal = Principal::new("p", GrantSet::all(), expires);
-        let grant =
-            attach_grant(WebSocketAuthorization { principal, action: AuthAction::DataRead, stream: "r".to_owned() });
+        let grant = attach_grant(WebSocketAuthorization {
+            principal,
+            action: AuthAction::DataRead,
+            stream: Some("r".to_owned()),
+        });
         UpgradeRequest { target: b"/r".to_vec(), headers: Vec::new(), auth: Some(grant), extension: None, peer: None }
     }
 
@@ -355,7 +390,7 @@ mod tests {
             let grant = WebSocketAuthorization {
                 principal: principal.clone(),
                 action: AuthAction::DataRead,
-                stream: "r".to_owned(),
+                stream: Some("r".to_owned()),
             };
             UpgradeRequest { auth: Some(attach_grant(grant)), ..head(None) }
         };

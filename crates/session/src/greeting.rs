@@ -34,12 +34,14 @@ pub(super) struct EncodedGreeting {
     schema_at: usize,
     schema: Option<Arc<str>>,
     heartbeat_s: Option<u8>,
+    has_notices: bool,
 }
 
 impl EncodedGreeting {
     pub(super) fn new(greeting: &BorrowedGreetingFrame<'_>) -> Self {
         let (json, schema_at) = greeting.encode_without_schema();
-        Self { json, schema_at, schema: greeting.schema.cloned(), heartbeat_s: greeting.heartbeat_s }
+        let (heartbeat_s, has_notices) = (greeting.heartbeat_s, !greeting.notices.is_empty());
+        Self { json, schema_at, schema: greeting.schema.cloned(), heartbeat_s, has_notices }
     }
 
     /// Queues the greeting and starts the heartbeats that it announces. A resumed session has had its greeting.
@@ -51,7 +53,7 @@ impl EncodedGreeting {
             None => engine.queue(id, text_frame(&self.json)),
         }
         if let Some(interval_s) = self.heartbeat_s {
-            engine.start_heartbeats(id, interval_s);
+            engine.start_heartbeats(id, interval_s, self.has_notices);
         }
     }
 }

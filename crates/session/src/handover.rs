@@ -122,16 +122,16 @@ impl HandoverTable {
     pub(super) fn insert(
         &mut self,
         engine: &mut PubSubShardEngine,
-        id: ConnId,
-        head: &UpgradeRequest,
+        (id, head): (ConnId, &UpgradeRequest),
+        raw_target: Vec<u8>,
         (target, run): (Option<&RequestTarget>, PublisherProcessIdentity),
     ) {
         let budgeted_bytes = target.map_or(0, |target| {
             target.filter.as_ref().map_or(0, |it| it.text().len()) + target.columns.as_ref().map_or(0, String::len)
         });
         // Percent-encoding triples a byte.
-        if head.target.len() <= MAX_TARGET_BYTES + 3 * budgeted_bytes {
-            self.requests.insert(id, (head.target.as_slice().into(), run));
+        if raw_target.len() <= MAX_TARGET_BYTES + 3 * budgeted_bytes {
+            self.requests.insert(id, (raw_target.into(), run));
         }
         if let Some(resumed) = ResumedSession::of(head) {
             self.is_suspended = true;
@@ -148,6 +148,11 @@ impl HandoverTable {
     /// Returns the position of a resumed session that has not started yet.
     pub(super) fn position(&self, id: ConnId) -> Option<SessionPosition> {
         self.resuming.get(&id).copied()
+    }
+
+    /// Makes the session that is about to begin on `id` continue at `position`.
+    pub(super) fn resume(&mut self, id: ConnId, position: SessionPosition) {
+        self.resuming.insert(id, position);
     }
 
     /// Records that a session starts. Returns whether it is resumed, and so has had its greeting.
@@ -201,13 +206,19 @@ impl PubSubSessionHandler {
         id: ConnId,
         budget_bytes: &mut usize,
     ) -> Option<ExportedConnection> {
+        let mut requests = Vec::new();
         let position = match engine.session(id) {
             None => {
                 let transport = engine.detach_with_buffers(id)?;
                 return Some(ExportedConnection { transport, state: ExportedState::Accepted });
             }
             Some(ConnectionSession::Publisher(publisher)) => publisher.position(),
+            Some(ConnectionSession::Subscriber(it)) if it.awaits_replay_end() => Err(UnresumableSession::Reconnect),
             Some(ConnectionSession::Subscriber(_)) => self.leave_for_handover(engine, id),
+            Some(ConnectionSession::Carrier(_)) => {
+                requests = self.export_subscriptions(engine, id);
+                Ok(Some(SessionPosition::default()))
+            }
             Some(_) => Err(UnresumableSession::Reconnect),
         };
         let fits = |engine: &PubSubShardEngine| engine.queued_bytes(id) <= FREE_OUTPUT_BYTES + *budget_bytes;
@@ -249,6 +260,8 @@ impl PubSubSessionHandler {
         let mut transport = engine.detach_with_buffers(id)?;
         if state == ExportedState::Closing {
             transport.input = Vec::new();
+        } else {
+            transport.input.splice(..0, requests);
         }
         Some(ExportedConnection { transport, state })
     }

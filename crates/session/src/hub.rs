@@ -15,7 +15,7 @@ use streamcast_proto::{
 use streamcast_shards::{ConnId, FeedId, LaggingSubscriber, MemoryUsageGuard, SubscriberBacklogLimits};
 use streamcast_sys::MemoryConsumer;
 
-use self::dispatch::FilteredFeedUsage;
+use self::dispatch::{FilteredFeedUsage, filter_work};
 use crate::app::{ConnectionSession, PubSubShardEngine};
 use crate::conflation::{ConflationBuffer, ConflationSpec};
 use crate::feed_budget::{FeedPrincipals, FilteredFeedBudget, PrincipalWork};
@@ -52,6 +52,10 @@ type SupersededRows = Rc<RefCell<Vec<bool>>>;
 struct FilteredFeed {
     feed: FeedId,
     predicate: Arc<CompiledFilter>,
+    /// Estimated work of testing a row that the dispatch index yields; 0 if every such row matches.
+    test_work: u64,
+    /// Whether the output is whole rows as JSON, so that frames are copied as they are.
+    is_verbatim: bool,
     output: Arc<RowOutput>,
     reservation: FilterMemoryReservation,
     /// The latest unsent row of each key, if this feed's subscribers requested conflation.
@@ -108,7 +112,7 @@ type ConflationTimerHeap = BinaryHeap<Reverse<(Instant, u32)>>;
 impl FilteredFeed {
     /// Appends projected JSON frames to the feed, in the format of its output.
     fn append(&self, engine: &mut PubSubShardEngine, frames: &[u8], ends: &[u32]) -> Vec<LaggingSubscriber> {
-        match self.output.transcode(frames) {
+        match if self.is_verbatim { None } else { self.output.transcode(frames) } {
             Some((frames, ends)) => engine.append(self.feed, &frames, &ends),
             None => engine.append(self.feed, frames, ends),
         }
@@ -298,6 +302,8 @@ impl StreamFanoutHub {
                 let (bytes, ends) = (Vec::new(), Vec::new());
                 self.filtered[at] = Some(FilteredFeed {
                     feed,
+                    test_work: filter_work(&predicate),
+                    is_verbatim: output.key().is_empty(),
                     predicate,
                     output: Arc::clone(output),
                     reservation,
@@ -370,6 +376,13 @@ impl StreamFanoutHub {
         let slot_index = selector.key().and_then(|key| self.by_key.get(&key));
         let filtered = slot_index.and_then(|slot_index| self.filtered.get_mut(*slot_index as usize)?.as_mut());
         filtered.map_or_else(Vec::new, |filtered| filtered.send_conflated(engine, Instant::now()))
+    }
+
+    /// Whether the feed for `selector` withholds conflated rows.
+    pub(super) fn withholds_rows(&self, selector: &SubscriptionFilterSpec) -> bool {
+        let key = selector.conflation.as_ref().and_then(|_| selector.key());
+        let filtered = key.and_then(|key| self.filtered_feed(*self.by_key.get(&key)?));
+        filtered.and_then(|it| it.conflation_buffer.as_ref()?.due(Instant::now())).is_some()
     }
 
     /// Memory used by pending conflated rows, in bytes.

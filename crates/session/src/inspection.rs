@@ -54,6 +54,8 @@ pub enum ConnectionRole {
     Publisher,
     /// Receives rows as server-sent events.
     Follower,
+    /// Is a named cursor, whose consumer may not be connected.
+    Cursor,
 }
 
 impl ConnectionRole {
@@ -64,6 +66,7 @@ impl ConnectionRole {
             Self::Subscriber => "subscriber",
             Self::Publisher => "publisher",
             Self::Follower => "follower",
+            Self::Cursor => "cursor",
         }
     }
 }
@@ -85,7 +88,8 @@ pub struct ConnectionSummary {
     pub filter: Option<String>,
     /// Offset from which rows remain to be sent; `None` for a publisher or a live-only stream.
     pub offset: Option<i64>,
-    /// Frames queued for a live subscriber, or stored rows that a replay has yet to read; `None` for a publisher.
+    /// Frames queued for a live subscriber, or stored rows that a replay has yet to read, and an estimate of those in the
+    /// socket; `None` for a publisher.
     pub lag: Option<u64>,
 }
 
@@ -182,7 +186,6 @@ impl PubSubSessionHandler {
         if total > limit {
             found.select_nth_unstable_by_key(limit, |(lag, _)| Reverse(*lag));
         }
-        // Describing a connection takes a system call, so describe only those that are returned.
         (found.into_iter().take(limit).filter_map(|(_, id)| self.describe(engine, id)).collect(), total)
     }
 
@@ -212,11 +215,15 @@ impl PubSubSessionHandler {
     fn position(&self, engine: &mut PubSubShardEngine, id: ConnId) -> (Option<i64>, Option<u64>) {
         let Some(ConnectionSession::Subscriber(subscriber)) = engine.session(id) else { return (None, None) };
         let hub = &self.hubs[subscriber.stream().index as usize];
-        if let Some((next, frontier)) = subscriber.replay_offset().zip(hub.frontier) {
-            return (Some(next), Some(hub.stream.shared.rows_between(next, frontier) as u64));
+        let (replay_next, replayed_row_bytes) = (subscriber.replay_offset(), subscriber.replayed_row_bytes);
+        // A socket counts bytes, so the number of its rows is an estimate.
+        let row_bytes = engine.mean_frame_bytes(id).or(replayed_row_bytes);
+        let undelivered = row_bytes.map_or(0, |bytes| (engine.undelivered_share(id) as f64 / bytes) as u64);
+        if let Some((next, frontier)) = replay_next.zip(hub.frontier) {
+            return (Some(next), Some(hub.stream.shared.rows_between(next, frontier) as u64 + undelivered));
         }
         let Some(frames) = engine.unsent_frames(id) else { return (None, None) };
-        (engine.with_unsent_frame(id, first_offset).flatten().or(hub.frontier), Some(frames as u64))
+        (engine.with_unsent_frame(id, first_offset).flatten().or(hub.frontier), Some(frames as u64 + undelivered))
     }
 }
 

@@ -42,7 +42,7 @@ impl PubSubSessionHandler {
 
     /// Whether this node would refuse `target` for a reason that a later leader might not have.
     pub(super) fn needs_leadership_check(&self, target: &RequestTarget) -> bool {
-        if !self.is_replicated() || self.stopping || self.context.node.get().is_log_unavailable {
+        if target.multiplex || !self.is_replicated() || self.stopping || self.context.node.get().is_log_unavailable {
             return false;
         }
         let Some(stream) = self.streams.find(&target.name) else { return true };

@@ -53,6 +53,7 @@ mod job_batch;
 mod leadership;
 mod message;
 mod metrics;
+mod multiplex;
 mod output;
 mod periodic;
 mod publisher;
@@ -74,8 +75,10 @@ pub use inspection::{ConnectionQuery, ConnectionRole, ConnectionSummary};
 pub use message::{
     GlobalConnectionId, LIVE_ORIGIN_NONE, LiveRowTap, NonDurableRowBatch, SessionInboxMessage, send_commit,
 };
+pub use multiplex::CarrierSession;
+pub use multiplex::pattern::PatternSession;
 pub use publisher::PublisherSession;
-pub use relay::{RelayInterestSender, ShardInterest, StreamIndexLease};
+pub use relay::{RelayInterestSender, ShardInterest, StreamIndexLease, UpstreamDirectory};
 pub use stream_table::{
     BrokerPublishLimits, SCHEMA_MEMORY_FACTOR, ServedStream, ServedStreamsSnapshot, SharedServedStreams,
     StreamSettings, WriterQueueWaitList, load_end_offset,

@@ -81,6 +81,22 @@ pub trait LiveRowTap: Send + std::fmt::Debug {
 /// A message to the sessions of a shard.
 #[derive(Debug)]
 pub enum SessionInboxMessage {
+    /// A relay serves the stream that a subscription of a multiplexed connection requested, or cannot.
+    StreamRelayed {
+        /// The subscription's channel.
+        conn: ConnId,
+        /// The reason if the stream is not served.
+        outcome: Result<(), streamcast_proto::WebSocketCloseReason>,
+    },
+    /// The erasures that a subscriber is about to replay past.
+    Erasures {
+        /// The subscriber's connection.
+        conn: ConnId,
+        /// The end of the offsets that were searched.
+        until: i64,
+        /// `None` if they cannot be read.
+        page: Option<streamcast_journal::ErasurePage>,
+    },
     /// New rows were committed (or, for a live-only stream, ordered). The shard fans out the rows before it replies to
     /// their publishers.
     Commit {

@@ -113,10 +113,11 @@ impl ServedStream {
     }
 }
 
-/// Whether the connection for this request target may negotiate permessage-deflate. Publishers and Arrow subscribers may
-/// not: a compressed feed keeps only a short prefix of each frame, which holds the offset only in JSON.
+/// Whether the connection for this request target may negotiate permessage-deflate. Only JSON subscribers with a connection
+/// of their own may: a compressed feed keeps only a short prefix of each frame, which holds the offset only in JSON.
 pub(crate) fn is_compressible(raw_target: &[u8]) -> bool {
-    parse_target(raw_target).map_or_else(|invalid| !invalid.publish, |it| !it.publish && it.format == WireFormat::Json)
+    parse_target(raw_target)
+        .map_or_else(|invalid| !invalid.publish, |it| !it.publish && !it.multiplex && it.format == WireFormat::Json)
 }
 
 /// Returns the offset of the first row in `frames`, which start with a row frame or an Arrow message.

@@ -39,6 +39,19 @@ impl ConnectionQuotaTable {
         }
     }
 
+    /// Applies the quotas of `carrier` to its channel `id`.
+    pub(super) fn extend(&mut self, carrier: ConnId, id: ConnId) {
+        if let Some(admission) = self.by_conn.get(&carrier).map(|state| Arc::clone(&state.admission)) {
+            self.by_conn
+                .insert(id, ConnectionQuotaState { admission, _feed: None, _filter: None, throttled_until: None });
+        }
+    }
+
+    /// Takes another connection permit from the client of `id`, if quotas apply to it.
+    pub(super) fn acquire_connection(&self, id: ConnId) -> Result<Option<QuotaPermit>, WebSocketCloseReason> {
+        self.account(id).map(|account| account.acquire(Quota::Connections)).transpose().map_err(close_reason)
+    }
+
     /// Releases the permits of a closed connection.
     pub(super) fn remove(&mut self, id: ConnId) {
         if let Some(until) = self.by_conn.remove(&id).and_then(|state| state.throttled_until) {

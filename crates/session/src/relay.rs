@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use streamcast_journal::WriterJob;
-use streamcast_proto::StreamProgress;
+use streamcast_proto::{StreamProgress, WebSocketCloseReason};
 use streamcast_shards::ConnId;
 
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine, text_frame};
@@ -30,6 +30,16 @@ pub struct ShardInterest {
 
 /// Passes a [`ShardInterest`] to the relay without blocking.
 pub type RelayInterestSender = Box<dyn Fn(ShardInterest) + Send>;
+
+/// The streams of a relay's upstream servers. No method may block.
+pub trait UpstreamDirectory: Send + Sync {
+    /// Starts relaying the stream `name`, and calls `done` once it is served or with the reason why it is not.
+    fn request(&self, name: &str, done: Box<dyn FnOnce(Result<(), WebSocketCloseReason>) + Send>);
+
+    /// Returns the sorted names of the streams that can be relayed, in a new allocation after each change. The first call
+    /// starts to fetch them, and the result is `None` until they are known.
+    fn names(&self) -> Option<Arc<[String]>>;
+}
 
 /// A shard's hold on the index of a stopped stream. The relay reuses the index once all clones are dropped.
 #[derive(Debug, Clone)]

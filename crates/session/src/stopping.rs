@@ -48,6 +48,11 @@ impl PubSubSessionHandler {
                 subscriber.detach_from_stream();
             }
         }
+        for id in if stream.is_none() { engine.open_connections() } else { Vec::new() } {
+            if matches!(engine.session(id), Some(ConnectionSession::Carrier(_))) {
+                self.close(engine, id, &self.stop_reason());
+            }
+        }
         for session in engine.closing_sessions() {
             match session {
                 ConnectionSession::Subscriber(subscriber) if is_stopping(subscriber.stream()) => {

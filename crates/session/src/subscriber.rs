@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 
 use streamcast_journal::ReplayFilter;
 use streamcast_proto::{
-    BorrowedGreetingFrame, CompiledFilter, ConflationKey, ConflationQueryParams, OffsetQueryParam, ParsedRowFilter,
-    RangeStart, ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest, RequestTarget, RowProjection,
-    Schema, WebSocketCloseReason, WireFormat,
+    BorrowedGreetingFrame, CompiledFilter, ConflationKey, ConflationQueryParams, ControlMessage, OffsetQueryParam,
+    ParsedRowFilter, RangeStart, ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest, RequestTarget,
+    RowProjection, Schema, WebSocketCloseReason, WireFormat,
 };
 use streamcast_shards::{ConnId, LaggingSubscriber, MemoryUsageGuard, ShardCommand};
 use streamcast_sys::{WebSocketCloseCause, now_us};
 
+use self::notices::NoticeState;
 use self::range::RangeState;
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
 use crate::conflation::{ConflatingRowFilter, ConflationSpec};
@@ -26,6 +27,7 @@ use crate::stream_table::{ServedStream, load_end_offset};
 
 mod handover;
 mod load;
+mod notices;
 pub(crate) mod range;
 mod replay;
 
@@ -57,8 +59,14 @@ pub struct SubscriberSession {
     range: Option<Box<RangeState>>,
     heartbeat_s: Option<u8>,
     wants_progress: bool,
+    notices: NoticeState,
+    /// Set if the subscriber is a channel whose keys have changed, until that is acknowledged. Holds the new filter.
+    changed_filter: Option<String>,
+    is_channel: bool,
+    /// Mean size of the rows in the last replay page.
+    pub(super) replayed_row_bytes: Option<f64>,
     /// Whether the subscriber asked only for new rows, with or without a snapshot.
-    skips_backfills: bool,
+    pub(super) skips_backfills: bool,
     phase: SubscriberPhase,
     counted: bool,
     /// Whether the subscriber was dropped and already counted as closed. The connection may stay open for a minute to
@@ -181,6 +189,11 @@ impl SubscriberSession {
         }
     }
 
+    /// A channel has no limit, like a read over HTTP.
+    fn max_replay(&self) -> Option<u64> {
+        self.stream.settings.max_replay.filter(|_| !self.is_channel)
+    }
+
     /// Whether the subscriber has a `where` filter, or selects rows by event time.
     fn omits_rows(&self) -> bool {
         self.filter.is_some() || self.selector.predicate.as_ref().is_some_and(|it| it.time_window().is_some())
@@ -206,8 +219,15 @@ impl PubSubSessionHandler {
     ) -> Result<(), WebSocketCloseReason> {
         let has_start = target.offset.is_some() || !matches!(target.range.start, None | Some(RangeStart::Snapshot));
         let skips_backfills = target.skips_backfills || !(has_start || target.progress);
+        let (is_channel, change) = (self.channels.contains(id), self.channels.take_applied_change(id));
+        let mut notices = NoticeState::new(target.notices);
         if let Some(position) = self.handover.position(id) {
             position.apply_to(&mut target);
+            notices.awaits_replay_end &= change.as_ref().is_some_and(|change| change.awaits_replay_end);
+        }
+        if target.notices.erasure && stream.is_relayed() {
+            let detail = "a relay has no erasure notices; subscribe to the origin".to_owned();
+            return Err(WebSocketCloseReason::BadRequest { detail });
         }
         let RequestTarget { offset, mut range, filter, conflate, columns, format, heartbeat_s, progress, .. } = target;
         let mut selector = feed_selector(
@@ -229,6 +249,15 @@ impl PubSubSessionHandler {
         if (offset.is_some() || !range.is_empty()) && !stream.durable() {
             return Err(WebSocketCloseReason::NotDurable);
         }
+        // An upstream server would refuse the empty list of such a filter.
+        if is_channel && selector.predicate.as_ref().is_some_and(|it| it.matches_nothing()) {
+            range.start = range.start.map(|it| if let RangeStart::Last(_) = it { RangeStart::Last(0) } else { it });
+        }
+        let (changed_filter, added_keys) = change.map(|change| (change.filter, change.added_keys)).unzip();
+        let range = match added_keys.flatten().zip(self.handover.position(id).and_then(|it| it.next_offset)) {
+            Some((keys, offset)) => RangeState::for_added_keys(keys, offset),
+            None => RangeState::new(range),
+        };
         if let Some(key) = self.quotas.account(id).and_then(|_| selector.key()) {
             self.quotas.acquire_feed(id, (stream.index, key))?;
         }
@@ -252,7 +281,11 @@ impl PubSubSessionHandler {
                 conflate,
                 selector,
                 offset,
-                range: RangeState::new(range),
+                range,
+                notices,
+                changed_filter,
+                is_channel,
+                replayed_row_bytes: None,
                 heartbeat_s,
                 wants_progress: progress,
                 skips_backfills,
@@ -264,6 +297,7 @@ impl PubSubSessionHandler {
             *session = ConnectionSession::Subscriber(Box::new(subscriber));
             self.hubs[index as usize].subscribers.insert(id);
             self.progress_subscribers.extend(progress.then_some(id));
+            self.position_subscribers.extend(notices.requested.position.then_some(id));
         }
         if self.hubs[index as usize].interest == ShardSubscriptionStatus::On {
             self.attach(engine, id);
@@ -298,7 +332,7 @@ impl PubSubSessionHandler {
             ReplayStartPosition::At(start) if session.skips_backfills => stream.shared.backfills.count_from(start),
             _ => 0,
         };
-        let max_replay = stream.settings.max_replay.map(|rows| rows.saturating_add(skipped));
+        let max_replay = session.max_replay().map(|rows| rows.saturating_add(skipped));
         let request = ReplayStartRequest { offset, frontier, max_replay };
         let inbox = self.context.inboxes[self.context.shard].clone();
         let reply =
@@ -372,11 +406,18 @@ impl PubSubSessionHandler {
             snapshot: session.range.as_ref().and_then(|range| range.summary),
             format: if session.selector.output.is_arrow() { WireFormat::Arrow } else { WireFormat::Json },
             heartbeat_s: session.heartbeat_s,
+            notices: session.notices.requested,
             ..session.stream.greeting()
         };
+        let replay_end = greeting.replay.map(|(_, end)| end).or(greeting.end_offset);
+        let snapshot_rows = greeting.snapshot.map_or(0, |snapshot| snapshot.rows);
         let (greeting, is_resumed) = (EncodedGreeting::new(&greeting), self.handover.finish_resuming(id));
         session.stream.shared.subscribers.fetch_add(1, Relaxed);
         session.counted = true;
+        session.notices.begin(start.or(frontier), replay_end);
+        let offset = start.map(i64::unsigned_abs);
+        let changed =
+            session.changed_filter.take().map(|filter| ControlMessage::Changed { offset, filter, snapshot_rows });
         let empty = replay.is_none_or(|(start, frontier)| start >= frontier)
             && limit.is_none()
             && session.snapshot_position().is_none();
@@ -393,6 +434,12 @@ impl PubSubSessionHandler {
         // A relay replays rows from before its subscription too, so it needs their backfills.
         let earlier = (wants_progress && replay.is_none()).then(|| session.stream.shared.backfills.all());
         greeting.queue(engine, id, is_resumed);
+        if let Some(changed) = changed {
+            engine.queue(id, changed.frame());
+        }
+        if empty {
+            self.mark_replay_end(engine, id);
+        }
         for backfill in earlier.into_iter().flatten() {
             self.send_progress(engine, id, Some(backfill));
         }
@@ -419,7 +466,9 @@ impl PubSubSessionHandler {
         let is_writable = engine.sendable_bytes(id).is_some();
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
         let settings = &session.stream.settings;
-        if session.stream.durable() && (settings.replay_when_slow || session.is_catching_up(stuck) || is_writable) {
+        // The socket of a channel may be full of another subscription's rows.
+        let replays = settings.replay_when_slow || session.is_channel;
+        if session.stream.durable() && (replays || session.is_catching_up(stuck) || is_writable) {
             self.demote(engine, id, None);
         } else {
             let reason = session.too_slow();
@@ -503,7 +552,7 @@ impl PubSubSessionHandler {
 
     /// Flushes a conflated feed before a subscriber joins or leaves it, so that the feed is complete up to the
     /// frontier.
-    fn flush_conflated_for(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
+    pub(super) fn flush_conflated_for(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
         if let Some(ConnectionSession::Subscriber(session)) = engine.session(id)
             && session.conflates()
         {

@@ -19,6 +19,7 @@ mod cgroup;
 mod clock;
 mod commit_health;
 mod cores;
+mod cursors;
 mod disk;
 mod failpoints;
 mod histogram;
@@ -53,6 +54,7 @@ pub use cores::{
     allowed_cores, confine_current_thread, format_core_list, lower_thread_priority, parse_core_list,
     pin_current_thread, plan_cores, request_time_slice, try_pin_current_thread,
 };
+pub use cursors::{CursorName, NamedCursors};
 pub use disk::{
     DISK_RESERVE_FILE, DiskSpace, DiskState, chown_to_parent_owner, create_dir_durable, create_dir_durable_below,
     enospc_hint, grow_disk_reserve, ignore_not_found, is_absent_or_inaccessible, is_empty_directory,

@@ -57,6 +57,8 @@ pub struct SharedStreamState {
     pub gap_end: AtomicI64,
     /// Offsets of the rows that were loaded as history.
     pub backfills: crate::BackfillRanges,
+    /// The stream's named cursors.
+    pub cursors: crate::NamedCursors,
     /// Maximum number of rows that a replay may reach back; `u64::MAX` if unlimited.
     pub max_replay: AtomicU64,
     /// Current subscribers across all shards.
@@ -101,6 +103,7 @@ impl SharedStreamState {
             is_replica_writable: false.into(),
             gap_end: AtomicI64::new(0),
             backfills: Default::default(),
+            cursors: Default::default(),
             max_replay: AtomicU64::new(u64::MAX),
             subscribers: AtomicI64::new(0),
             publishers: AtomicI64::new(0),

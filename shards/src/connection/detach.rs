@@ -23,10 +23,11 @@ pub struct DetachedConnection {
 }
 
 impl<S> ShardEngine<S> {
-    /// Returns every connection, including those that are closing or not upgraded.
+    /// Returns every connection, including those that are closing or not upgraded, but no channel.
     #[must_use]
     pub fn all_connections(&self) -> Vec<ConnId> {
-        self.conns.iter().map(|(index, conn)| ConnId { index: index as u32, generation: conn.generation }).collect()
+        let connections = self.conns.iter().filter(|(_, conn)| conn.channel.is_none());
+        connections.map(|(index, conn)| ConnId { index: index as u32, generation: conn.generation }).collect()
     }
 
     /// Returns whether another process could continue this WebSocket: it is open in both directions, and has neither

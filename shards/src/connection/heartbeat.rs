@@ -1,7 +1,7 @@
 //! Heartbeats: data messages on otherwise silent connections, for peers that cannot observe pings
 //! (docs/reference/protocol.md#heartbeats).
 
-use streamcast_proto::{HEARTBEAT_MESSAGE, OPCODE_TEXT, push_frame};
+use streamcast_proto::{ControlMessage, HEARTBEAT_MESSAGE, OPCODE_TEXT, push_frame};
 
 use super::state::{ConnId, ConnectionPhase};
 use crate::engine::ShardEngine;
@@ -11,15 +11,17 @@ use crate::engine::ShardEngine;
 pub(crate) struct HeartbeatTimer {
     id: ConnId,
     interval_s: u8,
+    is_control: bool,
     /// The connection's feed and its position in that feed at the previous check.
     feed_position: Option<(u32, u64)>,
 }
 
 impl<S> ShardEngine<S> {
     /// Checks the connection every `interval_s` seconds, at most 60, and sends a heartbeat if it was sent no data
-    /// message since the previous check. Call it once per connection.
-    pub fn start_heartbeats(&mut self, id: ConnId, interval_s: u8) {
-        self.schedule_heartbeat_check(HeartbeatTimer { id, interval_s, feed_position: self.feed_position(id) });
+    /// message since the previous check. Call it once per connection. With `is_control`, heartbeats are control messages.
+    pub fn start_heartbeats(&mut self, id: ConnId, interval_s: u8, is_control: bool) {
+        let feed_position = self.feed_position(id);
+        self.schedule_heartbeat_check(HeartbeatTimer { id, interval_s, is_control, feed_position });
     }
 
     pub(super) fn on_heartbeat_timer(&mut self, timer: HeartbeatTimer) {
@@ -28,7 +30,10 @@ impl<S> ShardEngine<S> {
         // Heartbeats must not accumulate behind a full socket.
         if !conn.queued_message && feed_position == timer.feed_position && !conn.blocked {
             let mut frame = Vec::new();
-            push_frame(&mut frame, OPCODE_TEXT, HEARTBEAT_MESSAGE);
+            match timer.is_control {
+                true => frame = ControlMessage::Heartbeat.frame(),
+                false => push_frame(&mut frame, OPCODE_TEXT, HEARTBEAT_MESSAGE),
+            }
             self.queue(timer.id, frame);
         }
         self.schedule_heartbeat_check(HeartbeatTimer { feed_position, ..timer });
@@ -41,7 +46,9 @@ impl<S> ShardEngine<S> {
         self.heartbeats.set(timer, at_s);
     }
 
-    fn feed_position(&self, id: ConnId) -> Option<(u32, u64)> {
+    /// Returns a value that changes whenever a subscriber is sent frames of its feed.
+    #[must_use]
+    pub fn feed_position(&self, id: ConnId) -> Option<(u32, u64)> {
         let (feed, slot) = self.conn(id)?.subscription?;
         Some((feed, self.feeds[feed as usize].slots[slot as usize].position))
     }
@@ -61,7 +68,7 @@ mod tests {
         let id = engine.insert(ours.into());
         engine.conn_mut(id).unwrap().phase = ConnectionPhase::Open;
         engine.start_keepalive(id);
-        engine.start_heartbeats(id, 2);
+        engine.start_heartbeats(id, 2, false);
         engine.queue(id, b"reply".to_vec());
         engine.conn_mut(id).unwrap().advance_out(5);
         let queued = [2, 3, 4, 6, 8].map(|now_s| {

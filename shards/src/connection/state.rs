@@ -3,11 +3,13 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::rc::Rc;
 use std::time::Duration;
 
 use super::buffers::{ConnectionBufferBudget, ReadBufferAccounting};
 use super::chunk::{MAX_COALESCED_BYTES, OutputQueueEntry};
 use crate::connection::limit::ActiveConnection;
+use crate::fanout::channel::{Carrier, Channel};
 use crate::fanout::slow_start::TcpSlowStartGracePeriod;
 use crate::meter::MemoryUsageGuard;
 use crate::tls::cipher::UserspaceTlsConnection;
@@ -71,7 +73,10 @@ pub enum DisconnectCause {
 
 pub(crate) struct Connection<S> {
     pub(crate) generation: u32,
-    pub(crate) socket: OwnedFd,
+    /// A channel shares the socket of its carrier.
+    pub(crate) socket: Rc<OwnedFd>,
+    pub(crate) carrier: Option<Box<Carrier>>,
+    pub(crate) channel: Option<Box<Channel>>,
     pub(crate) phase: ConnectionPhase,
     /// Set once the connection has asked for an upgrade. Until then it can be evicted.
     pub(crate) active: Option<ActiveConnection>,
@@ -180,10 +185,17 @@ pub(crate) struct Connection<S> {
 }
 
 impl<S> Connection<S> {
-    pub(crate) fn new(socket: OwnedFd, generation: u32, deadline_s: u32, buffers: &ConnectionBufferBudget) -> Self {
+    pub(crate) fn new(
+        socket: impl Into<Rc<OwnedFd>>,
+        generation: u32,
+        deadline_s: u32,
+        buffers: &ConnectionBufferBudget,
+    ) -> Self {
         Self {
             generation,
-            socket,
+            socket: socket.into(),
+            carrier: None,
+            channel: None,
             phase: ConnectionPhase::Head,
             active: None,
             may_have_proxy_header: true,

@@ -41,7 +41,8 @@ impl<S> ShardEngine<S> {
 
     fn on_deadline(&mut self, id: ConnId, now_s: u32) {
         let ShardSettings { ping_s, pong_timeout_s: timeout_s, close_timeout_s, head_timeout_s, .. } = self.settings;
-        let Some(conn) = self.conn_mut(id) else { return };
+        // A channel has no timeouts of its own.
+        let Some(conn) = self.conn_mut(id).filter(|conn| conn.channel.is_none()) else { return };
         if now_s < conn.deadline_s && conn.phase == ConnectionPhase::Closing && conn.defers_half_close {
             conn.defers_half_close = conn.readable || now_s < conn.last_input_s + HALF_CLOSE_QUIET_S;
             if !conn.defers_half_close {

@@ -180,6 +180,19 @@ impl<S> ShardEngine<S> {
         })
     }
 
+    /// Returns whether a connection's output queue has rows that have not begun to be sent.
+    #[must_use]
+    pub fn has_unsent_rows(&self, id: ConnId) -> bool {
+        self.conn(id).is_some_and(|conn| conn.first_unstarted_rows().is_some())
+    }
+
+    /// Returns the mean size of the frames of a subscriber's feed, if that has had any.
+    #[must_use]
+    pub fn mean_frame_bytes(&self, id: ConnId) -> Option<f64> {
+        let ring = &self.feeds[self.conn(id)?.subscription?.0 as usize].ring;
+        (ring.frames_total() > 0).then(|| ring.end() as f64 / ring.frames_total() as f64)
+    }
+
     /// Discards the unsent rows queued for a subscriber that was dropped as too slow. Its close frame is still sent.
     pub fn retract_final_frames(&mut self, id: ConnId) {
         if let Some(conn) = self.conn_mut(id) {

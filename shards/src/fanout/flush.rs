@@ -11,7 +11,9 @@ use streamcast_sys::ShardWriterYieldFlags;
 use crate::connection::chunk::OutputQueueEntry;
 use crate::connection::state::{ConnId, ConnectionPhase, DisconnectCause};
 use crate::driver::ITERATION_BUDGET;
-use crate::engine::{BLOCKED, FeedSubscriberEntry, HELD, KERNEL_TLS, PRIVATE_OUTPUT, ShardEngine, USERSPACE_TLS};
+use crate::engine::{
+    BLOCKED, CHANNEL, FeedSubscriberEntry, HELD, KERNEL_TLS, LISTED, PRIVATE_OUTPUT, ShardEngine, USERSPACE_TLS,
+};
 use crate::net::batch_sender::{MAX_BATCH_SENDS, SATURATED_BATCH_SENDS, SHARED_BATCH_SENDS, SendOutcome};
 use crate::net::sendfile;
 use crate::tls::cipher::MAX_CIPHERTEXT_BATCH_BYTES;
@@ -56,7 +58,7 @@ pub(crate) struct FanoutSendResult {
 fn has_enough_same_position(slots: &[FeedSubscriberEntry]) -> bool {
     let is_same = |slot: &&FeedSubscriberEntry| {
         slot.position == slots[0].position
-            && slot.flags & (HELD | BLOCKED | PRIVATE_OUTPUT | USERSPACE_TLS | KERNEL_TLS) == 0
+            && slot.flags & (HELD | BLOCKED | PRIVATE_OUTPUT | USERSPACE_TLS | KERNEL_TLS | CHANNEL) == 0
     };
     slots.iter().take(MAX_BATCH_SENDS).filter(is_same).nth(sendfile::MIN_SENDFILE_SOCKETS - 1).is_some()
 }
@@ -64,7 +66,10 @@ fn has_enough_same_position(slots: &[FeedSubscriberEntry]) -> bool {
 impl<S> ShardEngine<S> {
     /// Whether any connection or feed has output ready to send.
     pub(crate) fn has_output(&self) -> bool {
-        !self.send_queue.is_empty() || !self.page_queue.is_empty() || !self.ready_feeds.is_empty()
+        !self.send_queue.is_empty()
+            || !self.page_queue.is_empty()
+            || !self.ready_feeds.is_empty()
+            || !self.ready_carriers.is_empty()
     }
 
     /// Sends for a loop iteration that started at `since`. Feeds get at least as much time as the iteration has used so
@@ -73,6 +78,9 @@ impl<S> ShardEngine<S> {
         if self.is_fan_out_short() {
             for _ in 0..self.ready_feeds.len() {
                 let _is_late = self.run_next_pass(since, shared)?;
+            }
+            if (1..=MAX_SENDS_BEFORE_REPLIES).contains(&self.ready_carriers.len()) {
+                self.flush_carriers()?;
             }
         }
         self.flush_replies()?;
@@ -89,10 +97,18 @@ impl<S> ShardEngine<S> {
         while self.has_output() {
             self.flush_replies()?;
             self.flush_pages(&mut pages)?;
-            if self.run_next_pass(deadline, shared)?.is_break() {
+            let is_late = self.run_next_pass(deadline, shared)?.is_break();
+            // Carriers wait for the passes of further feeds, until they fill a batch.
+            let batch = if is_late || self.ready_feeds.is_empty() { 1 } else { MAX_BATCH_SENDS };
+            if self.ready_carriers.len() >= batch {
+                shared.inspect(|shared| shared.yield_to_writer());
+                self.flush_carriers()?;
+            }
+            if is_late {
                 break;
             }
         }
+        self.trim_taken_frames();
         Ok(())
     }
 
@@ -167,7 +183,7 @@ impl<S> ShardEngine<S> {
     /// Sends replay data to a batch of connections, one send each. While live rows are waiting, at most `pages` sends
     /// are made, and they are deducted from it.
     fn flush_pages(&mut self, pages: &mut usize) -> std::io::Result<()> {
-        let live = !self.ready_feeds.is_empty();
+        let live = !self.ready_feeds.is_empty() || !self.ready_carriers.is_empty();
         let (max_sends, limit_bytes) = if live { (*pages, PAGE_SEND_BYTES) } else { (MAX_BATCH_SENDS, MAX_SEND_BYTES) };
         let mut ready = Vec::new();
         while ready.len() < max_sends
@@ -185,7 +201,7 @@ impl<S> ShardEngine<S> {
 
     /// Sends up to `limit_bytes` from the output queue of each connection in `ready`, which must not contain
     /// duplicates.
-    fn send_private(&mut self, ready: Vec<ConnId>, limit_bytes: usize) -> std::io::Result<()> {
+    pub(super) fn send_private(&mut self, ready: Vec<ConnId>, limit_bytes: usize) -> std::io::Result<()> {
         let mut ready = ready.into_iter();
         let mut results: Vec<QueuedOutputSendResult> = Vec::with_capacity(ready.len().min(MAX_BATCH_SENDS));
         while ready.len() > 0 {
@@ -312,6 +328,9 @@ impl<S> ShardEngine<S> {
         if !conn.is_idle() {
             return self.schedule_send(id);
         }
+        if conn.phase == ConnectionPhase::Closing && conn.channel.is_some() {
+            return self.abort(id);
+        }
         if conn.phase == ConnectionPhase::Closing && conn.peer_close.is_some() {
             let code = conn.sent_close.unwrap_or(1000);
             let ended = if conn.peer_close == Some(code) || code == 1000 {
@@ -339,6 +358,8 @@ impl<S> ShardEngine<S> {
             if slot.position < found.ring.end() {
                 self.schedule_feed(feed);
             }
+        } else if conn.carrier.is_some() {
+            self.schedule_carrier(id);
         }
     }
 
@@ -351,6 +372,7 @@ impl<S> ShardEngine<S> {
         if let Some((feed, slot)) = conn.subscription {
             self.feeds[feed as usize].slots[slot as usize].flags |= BLOCKED;
         }
+        self.set_channels_blocked(id, true);
         self.wake(id);
     }
 
@@ -369,7 +391,7 @@ impl<S> ShardEngine<S> {
         let preemptible = shared.filter(|_| !self.pacer.is_saturated());
         let mut index = if found.cursor < found.slots.len() { found.cursor } else { 0 };
         let first = index;
-        let mut more = false;
+        let (mut more, mut channels) = (false, Vec::new());
         let mut results = std::mem::take(&mut self.feed_sends);
         let finished = loop {
             results.clear();
@@ -383,7 +405,11 @@ impl<S> ShardEngine<S> {
             };
             while index < count && results.len() < max_sends && self.ciphertext.len() < MAX_CIPHERTEXT_BATCH_BYTES {
                 let slot = &found.slots[index];
-                if slot.flags & (HELD | BLOCKED | PRIVATE_OUTPUT) == 0
+                if slot.flags & CHANNEL != 0 {
+                    if slot.flags & (HELD | PRIVATE_OUTPUT | LISTED) == 0 && slot.position < end {
+                        channels.push(index);
+                    }
+                } else if slot.flags & (HELD | BLOCKED | PRIVATE_OUTPUT) == 0
                     && slot.position < end
                     && let Some(segment) = found.ring.segment_at(slot.position)
                 {
@@ -396,6 +422,12 @@ impl<S> ShardEngine<S> {
                     results.push(FanoutSendResult { slot: index as u32, offered, ciphertext, sent: SendOutcome::Full });
                 }
                 index += 1;
+            }
+            for slot in channels.drain(..) {
+                let slot = &mut self.feeds[feed as usize].slots[slot];
+                slot.flags |= LISTED;
+                let id = slot.conn;
+                self.schedule_channel(id);
             }
             if results.is_empty() {
                 break true;
@@ -568,6 +600,7 @@ impl<S> ShardEngine<S> {
             }
             self.schedule_feed(feed);
         }
+        self.set_channels_blocked(id, false);
         self.charge_key_usage(id, written);
         self.after_private_output(id);
     }

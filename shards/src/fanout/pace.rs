@@ -110,6 +110,8 @@ pub(crate) struct BroadcastFeed {
     pub(crate) limits: SubscriberBacklogLimits,
     /// Whether the feed is already queued to be sent to its subscribers, now or after a pacing delay.
     pub(crate) scheduled: bool,
+    /// Whether the feed is listed to be trimmed, because carriers have taken frames.
+    pub(crate) needs_trim: bool,
     /// Index of the subscriber at which an interrupted fan-out pass over this feed resumes.
     pub(crate) cursor: usize,
     pass: FanoutPassStats,
@@ -146,6 +148,7 @@ impl BroadcastFeed {
             oversized,
             limits,
             scheduled: false,
+            needs_trim: false,
             cursor: 0,
             pass,
             deflate_feed: None,

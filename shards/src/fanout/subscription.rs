@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use super::pace::BroadcastFeed;
 use crate::connection::state::{ConnId, Connection, ConnectionPhase};
 use crate::engine::{
-    ACCEPTS_DEFLATE, BLOCKED, FeedId, FeedSubscriberEntry, HELD, KERNEL_TLS, LaggingSubscriber, PRIVATE_OUTPUT,
-    ShardEngine, SubscriberBacklogLimits, USERSPACE_TLS,
+    ACCEPTS_DEFLATE, BLOCKED, CHANNEL, FeedId, FeedSubscriberEntry, HELD, KERNEL_TLS, LaggingSubscriber,
+    PRIVATE_OUTPUT, ShardEngine, SubscriberBacklogLimits, USERSPACE_TLS,
 };
 
 /// Limit on the unsent bytes in a socket's kernel buffer (`TCP_NOTSENT_LOWAT`), applied by
@@ -79,6 +79,7 @@ impl<S> ShardEngine<S> {
         flags |= if conn.tls.is_some() { USERSPACE_TLS } else { 0 };
         flags |= if conn.ktls.is_some() { KERNEL_TLS } else { 0 };
         flags |= if conn.accepts_deflate { ACCEPTS_DEFLATE } else { 0 };
+        flags |= if conn.channel.is_some() { CHANNEL } else { 0 };
         found.has_deflate_subscribers |= conn.accepts_deflate;
         conn.subscription = Some((feed.0, found.slots.len() as u32));
         conn.grace = None;
@@ -125,6 +126,7 @@ impl<S> ShardEngine<S> {
     /// Sets or clears `TCP_NOTSENT_LOWAT`, which keeps unsent data in the output queue instead of the socket. A pong
     /// can overtake queued pages, but not data already in the socket.
     pub fn set_unsent_limit(&mut self, id: ConnId, enabled: bool) {
+        let id = self.conn(id).and_then(|conn| conn.channel.as_ref()).map_or(id, |channel| channel.carrier);
         if let Some(conn) = self.conn_mut(id)
             && std::mem::replace(&mut conn.limits_unsent, enabled) != enabled
         {

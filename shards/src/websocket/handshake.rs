@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use streamcast_proto::{CONTROL_SUBPROTOCOL, has_parameter};
 use tungstenite::handshake::derive_accept_key;
 
 /// Maximum size of a request head in bytes. A longer one is handed to the HTTP server unparsed.
@@ -91,7 +92,7 @@ pub fn parse_request_head(bytes: &[u8]) -> ParsedRequestHead {
         peer: None,
     };
     let mut response = upgrade_response(key);
-    if let Some(subprotocol) = select_subprotocol(head.values("sec-websocket-protocol")) {
+    if let Some(subprotocol) = select_subprotocol(head.values("sec-websocket-protocol"), &head.target) {
         add_header(&mut response, "Sec-WebSocket-Protocol", subprotocol);
     }
     ParsedRequestHead::Upgrade { length, head, response }
@@ -99,12 +100,18 @@ pub fn parse_request_head(bytes: &[u8]) -> ParsedRequestHead {
 
 /// Selects a subprotocol from the values of the `Sec-WebSocket-Protocol` headers: the first that describes the broker's
 /// messages, or else the first valid one. Browsers fail the connection if none of their offers is selected.
-pub fn select_subprotocol<'a>(offers: impl Iterator<Item = &'a [u8]>) -> Option<&'a str> {
+///
+/// [`CONTROL_SUBPROTOCOL`] comes first, for the `target` of a subscriber. No other name of its family is selected.
+pub fn select_subprotocol<'a>(offers: impl Iterator<Item = &'a [u8]>, target: &[u8]) -> Option<&'a str> {
     // A subprotocol name is a token (RFC 9110 section 5.6.2).
     let is_token_byte = |byte: &u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(byte);
     let names = offers.flat_map(|list| list.split(|byte| *byte == b',')).map(trim);
     let valid = names.filter(|name| !name.is_empty() && name.iter().all(is_token_byte));
-    valid.filter_map(|name| str::from_utf8(name).ok()).min_by_key(|name| !matches!(*name, "streamcast" | "json"))
+    let gets_notices = || !["publish", "progress", "multiplex"].iter().any(|name| has_parameter(target, name));
+    let is_spoken =
+        |name: &&str| !name.starts_with("streamcast.control.") || *name == CONTROL_SUBPROTOCOL && gets_notices();
+    let spoken = valid.filter_map(|name| str::from_utf8(name).ok()).filter(is_spoken);
+    spoken.min_by_key(|name| (*name != CONTROL_SUBPROTOCOL, !matches!(*name, "streamcast" | "json")))
 }
 
 /// Reduces a request target to path and query, also if it is in absolute form (RFC 9112 section 3.2).
@@ -228,10 +235,12 @@ mod tests {
             (&["a, b"][..], Some("a")),
             (&["a", "b , json,streamcast"], Some("json")),
             (&[", a b, \u{e9}, v1.c"], Some("v1.c")),
+            (&["json, streamcast.control.1"], Some("streamcast.control.1")),
+            (&["streamcast.control.2"], None),
             (&[""], None),
             (&[], None),
         ] {
-            assert_eq!(select_subprotocol(offers.iter().map(|list| list.as_bytes())), selected, "{offers:?}");
+            assert_eq!(select_subprotocol(offers.iter().map(|list| list.as_bytes()), b"/s"), selected, "{offers:?}");
         }
     }
 

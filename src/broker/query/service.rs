@@ -190,7 +190,7 @@ impl SqlService for EngineSqlService {
 }
 
 fn engine_request(request: SqlRequest, accept: &str, caller: SqlCaller) -> Result<QueryRequest, SqlError> {
-    let SqlRequest { sql, parameters, describe, database, format, as_of_offset, as_of_time } = request;
+    let SqlRequest { sql, replay, parameters, describe, database, format, as_of_offset, as_of_time } = request;
     let format = match format {
         Some(name) => OutputFormat::from_name(&name).ok_or_else(|| {
             let known = OutputFormat::ALL.map(OutputFormat::name).join(", ");
@@ -205,9 +205,18 @@ fn engine_request(request: SqlRequest, accept: &str, caller: SqlCaller) -> Resul
     };
     let as_of = as_of_time.map(|time| time.parse::<TimeBound>()).transpose().map_err(SqlError::invalid_request)?;
     let as_of_ts_us = as_of.map(|time| time.resolve(now_us()));
+    if replay.is_some() && !(sql.is_empty() && parameters.is_empty() && as_of_offset.is_none() && !describe) {
+        return Err(SqlError::invalid_request(
+            "replay cannot be combined with sql, parameters, describe or asOfOffset",
+        ));
+    }
+    let replay = replay.map(serde_json::from_value).transpose();
+    let replay = replay.map_err(|error| SqlError::invalid_request(format_args!("replay: {error}")))?;
+    let format = if replay.is_some() && format == OutputFormat::Json { OutputFormat::Ndjson } else { format };
     let defaults = QueryRequest::new(sql, format);
     let user = caller.name.unwrap_or_else(|| defaults.user.clone());
     Ok(QueryRequest {
+        replay,
         parameters,
         describes: describe,
         user,

@@ -35,6 +35,12 @@ impl StreamSource for DataRootSource {
         self.capture(stream, self.copy_budget_bytes.load(Relaxed)).await
     }
 
+    fn event_time_column(&self, stream: &str) -> Result<Option<String>, QueryError> {
+        let served = self.manager.upgrade().and_then(|manager| manager.find(stream));
+        let served = served.ok_or_else(|| QueryError::Unavailable(format!("stream {stream:?} is not being served")))?;
+        Ok(served.event_time.as_ref().map(|column| column.name().to_owned()))
+    }
+
     async fn snapshot_for_schema(&self, stream: &str) -> Result<StreamSnapshot, QueryError> {
         self.capture(stream, 0).await
     }

@@ -7,6 +7,7 @@
 mod cache;
 mod cursor;
 mod demand;
+mod directory;
 mod fetches;
 mod node;
 mod range;

@@ -241,6 +241,10 @@ impl RelayService {
         Box::new(move |interest| _ = sender.send(ShardMessage::Interest(interest)))
     }
 
+    pub(crate) fn directory(&self) -> Arc<dyn streamcast_session::UpstreamDirectory> {
+        Arc::new(super::directory::RelayDirectory::new(Arc::clone(&self.node)))
+    }
+
     pub(crate) fn router(&self) -> Arc<dyn RequestRouter> {
         Arc::new(RelayRouter::new(Arc::clone(&self.node)))
     }

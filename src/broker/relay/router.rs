@@ -25,7 +25,7 @@ pub(super) struct RelayRouter {
 impl RequestRouter for RelayRouter {
     fn route<'a>(&'a self, request: RoutedRequest<'a>) -> BoxFuture<'a, Route> {
         let route = match request {
-            RoutedRequest::WebSocket(target) if is_internal_stream(&target.name) => Route::Local,
+            RoutedRequest::WebSocket(target) if target.multiplex || is_internal_stream(&target.name) => Route::Local,
             RoutedRequest::WebSocket(target) if !target.publish => return self.subscribe(&target.name).boxed(),
             RoutedRequest::WebSocket(target) => self.forward(self.node.group_of(&target.name)),
             RoutedRequest::Http(Some(stream)) => self.forward(self.node.group_of(stream)),
@@ -57,7 +57,7 @@ impl RelayRouter {
 
     /// Waits until the stream is served. Clients give up on a stream that does not exist, so that answer must come from
     /// an attempt that began after the request.
-    async fn subscribe(&self, name: &str) -> Route {
+    pub(super) async fn subscribe(&self, name: &str) -> Route {
         if self.node.table.current().find(name).is_some() {
             return Route::Local;
         }

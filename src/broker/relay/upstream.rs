@@ -180,6 +180,13 @@ impl UpstreamGroup {
         Ok(UpstreamConnection { inner, server, progress, earlier_backfills, timeout: self.config.timeout, max_silence })
     }
 
+    /// Returns a client of the server with the index `server`.
+    pub(super) async fn client(&self, server: usize) -> Result<streamcast_client::Client, UpstreamError> {
+        let builder = streamcast_client::Client::builder(&self.config.upstream[server]);
+        let builder = self.token().await?.into_iter().fold(builder, |builder, token| builder.token(token));
+        Ok(builder.connection_options(self.options.clone()).build()?)
+    }
+
     async fn address(&self, server: usize, stream: &str, range: RangeParams) -> Result<StreamAddress, UpstreamError> {
         let base = self.config.upstream[server].replacen("http", "ws", 1);
         let mut address = StreamAddress::parse(&format!("{base}/{}?progress", percent_encode(stream)))?;

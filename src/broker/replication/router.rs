@@ -96,7 +96,9 @@ impl NodeRouter {
     /// Whether a replica can serve `target`. Only the leader may refuse a replay.
     async fn has_rows_for(&self, target: &RequestTarget) -> bool {
         let stream = self.table.current().find(&target.name).cloned();
-        let Some(stream) = stream.filter(|_| !target.publish && target.range.is_empty()) else { return false };
+        let Some(stream) = stream.filter(|_| !target.publish && !target.multiplex && target.range.is_empty()) else {
+            return false;
+        };
         let Some(journal_id) = stream.journal_id else { return false };
         let Some(offset) = target.offset.clone() else { return true };
         let end = || load_end_offset(&stream.shared.end_offset).unwrap_or_default();

@@ -66,6 +66,7 @@ impl RunningRelay {
         let scheme = if certificates.is_some() { "https" } else { "http" };
         let urls: Vec<_> = sockets.addresses.iter().map(|address| format!("{scheme}://{address}")).collect();
         let (readers, seek) = service.readers();
+        let directory = service.directory();
         let context = |shard| SessionDependencies {
             shard,
             streams: Arc::clone(&table),
@@ -79,6 +80,7 @@ impl RunningRelay {
             hands_off_upgrades: false,
             is_foreign_stream: None,
             relay: Some(service.interest_sender()),
+            upstream: Some(Arc::clone(&directory)),
             compression: config.compression,
             max_shard_filter_bytes: config.memory.max_shard_filter_bytes(),
             process: Arc::clone(&process),

@@ -192,7 +192,7 @@ impl RunningBroker {
         unchanged_streams: &BTreeMap<String, u32>,
     ) -> Result<UpgradeRequest, Option<WebSocketCloseReason>> {
         let (stream, publishes) = target_access(&target);
-        if !unchanged_streams.contains_key(&stream) {
+        if stream.as_ref().is_some_and(|stream| !unchanged_streams.contains_key(stream)) {
             return Err(None);
         }
         let action = if publishes { AuthAction::DataPublish } else { AuthAction::DataRead };

@@ -12,15 +12,15 @@ const HEADINGS: [&str; 8] = ["ID", "ADDRESS", "PRINCIPAL", "ROLE", "STREAM", "OF
 
 /// List connections, or close one
 ///
-/// Lists WebSocket publishers and subscribers, and followers of server-sent events: at most 1,000, with the largest
-/// lag first. OFFSET is the next offset to send, and LAG the number of rows that wait to be sent. With --json, each
-/// connection is one line.
+/// Lists WebSocket publishers and subscribers, followers of server-sent events, and named cursors: at most 1,000, with
+/// the largest lag first. OFFSET is the next offset to send, and LAG the number of rows that have not been delivered.
+/// With --json, each connection is one line.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["connections", "connections trades --json", "connections --close 0-12-1"]))]
 pub(crate) struct ConnectionsCommandArgs {
     /// List only the connections of this stream [default: all streams]
     stream: Option<String>,
-    /// Close the connection with this id; its client may reconnect [default: only list]
+    /// Close the connection with this id, whose client may reconnect, or delete this cursor [default: only list]
     #[arg(long, value_name = "ID", conflicts_with = "stream")]
     close: Option<String>,
     #[command(flatten)]

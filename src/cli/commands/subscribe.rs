@@ -1,6 +1,7 @@
 //! The `subscribe` command: prints the rows of a stream to stdout.
 
 mod arrow_output;
+mod feed;
 mod range;
 mod row_output;
 
@@ -10,13 +11,14 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use streamcast_client::{
-    ClientError, GreetingFrame, ResumingSubscriber, ResumingSubscriberOptions, RowFrame, SavedConsumerOffset,
+    Client, ClientError, GreetingFrame, ResumingSubscriber, ResumingSubscriberOptions, RowFrame, SavedConsumerOffset,
     SavedOffsetFile, SubscriberEvent,
 };
 use streamcast_proto::{DiagnosticDisplayExt as _, WireFormat};
 use tokio::sync::watch;
 
 use self::arrow_output::{ArrowOutput, ArrowOutputError};
+use self::feed::FeedArgs;
 use self::range::RangeArgs;
 use self::row_output::{StdoutRowBatch, StdoutWriterError, StdoutWriterThreadHandle};
 use crate::cli::admin::BrokerLocationArgs;
@@ -35,9 +37,9 @@ const MAX_BATCH_BYTES: usize = 256 << 10;
 /// After a shutdown signal, the time to wait for a stalled stdout before exiting.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Print the rows of a stream, one JSON array per line
+/// Print the rows of streams, one JSON array per line
 ///
-/// Each line is [offset, timestamp in microseconds, row]. Reconnects and resumes without gaps or duplicates; --cursor
+/// Each line is [offset, timestamp in microseconds, row], and starts with the stream's name if there are several. Reconnects and resumes without gaps or duplicates; --cursor
 /// does the same across runs. Rows beyond the replay limit are fetched over HTTP first.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples_and_exit_codes(&[
@@ -46,10 +48,14 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
     r#"subscribe ws://127.0.0.1:8765/trades --where '{"symbol":"ES"}' --cursor trades.cursor"#,
     r#"subscribe trades --where '{"price":{"gte":10,"lt":20}}' --columns symbol,price"#,
     "subscribe trades --last 1000 --until now --format arrow > trades.arrows",
+    "subscribe trades quotes 'bars.*' --named-cursor archive",
+    "subscribe trades quotes --merged --since 1h --speed 10",
 ]))]
 pub(crate) struct SubscribeCommandArgs {
     /// Stream name, or URL `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM`; STREAMCAST_TOKEN supplies a bearer token
     stream: String,
+    /// More streams of the same broker; any name can be a prefix followed by * [default: none]
+    more_streams: Vec<String>,
     /// First offset to print, or earliest [default: only new rows]
     #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_hyphen_values = true)]
     offset: Option<u64>,
@@ -64,6 +70,8 @@ pub(crate) struct SubscribeCommandArgs {
     /// File that records the last printed offset; the next run resumes there and ignores the start options [default: none]
     #[arg(long, value_name = "FILE")]
     cursor: Option<PathBuf>,
+    #[command(flatten)]
+    feed: FeedArgs,
     /// Exit after this many rows [default: unlimited]
     #[arg(long, value_name = "ROWS", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
@@ -99,6 +107,18 @@ pub(crate) fn run(args: SubscribeCommandArgs) -> CliResult {
     if is_arrow && at_terminal {
         return Err(CliExitCode::Usage.report(&CliError::BinaryToTerminal));
     }
+    let has_several = !args.more_streams.is_empty() || address.stream().ends_with('*');
+    if has_several || args.feed.is_used() {
+        if let Some(option) = is_arrow.then_some("--format arrow").or(args.cursor.map(|_| "--cursor")) {
+            return Err(CliExitCode::Usage.report(&CliError::SingleStreamOption(option)));
+        }
+        let streams = [vec![address.stream()], args.more_streams].concat();
+        let selection =
+            feed::Selection { streams, offset, filter, columns: address.columns.take(), range: address.range };
+        let client = Client::for_address(address, connection, args.wait).map_err(CliExitCode::client)?;
+        let lines = feed::LineFormat { has_names: has_several, rows_only: args.rows, at_terminal, quiet: args.quiet };
+        return args.feed.run(&client, &selection, args.retry, lines, args.limit);
+    }
     let cursor = args.cursor.as_deref().map(SavedOffsetFile::new);
     let _lock = cursor.as_ref().map(SavedOffsetFile::lock).transpose().or_exit(CliExitCode::File)?;
     let saved = cursor.as_ref().map(SavedOffsetFile::load).transpose().or_exit(CliExitCode::File)?.flatten();
@@ -132,7 +152,7 @@ pub(crate) fn run(args: SubscribeCommandArgs) -> CliResult {
         let end_marker = printer.arrow.take().filter(|_| result.is_ok()).and_then(ArrowOutput::finish);
         let finish = async {
             if let Some(bytes) = end_marker {
-                output.send(StdoutRowBatch { bytes, position: None }).await;
+                output.send(StdoutRowBatch { bytes, ..StdoutRowBatch::default() }).await;
             }
             written = Some(output.finish().await);
         };

@@ -124,6 +124,9 @@ fn scrape_broker(expected: &BTreeSet<String>) -> BTreeMap<String, MetricFamily> 
     let address = format!("127.0.0.1:{}", banner.trim().rsplit(':').next().unwrap_or_default());
     let published = program().args(["publish", &format!("ws://{address}/r"), "rows"]).output().expect("publish runs");
     assert!(published.status.success(), "{published:?}");
+    let consume = ["subscribe", &format!("ws://{address}/r"), "--offset=1", "--limit=1", "--named-cursor=c"];
+    let consumed = program().args(consume).output().expect("subscribe runs");
+    assert!(consumed.status.success(), "{consumed:?}");
 
     let deadline = Instant::now() + TIMEOUT;
     loop {

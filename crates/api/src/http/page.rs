@@ -57,8 +57,9 @@ const SCRIPT: &str = concat!(
 
 /// Renders the console. Its Content-Security-Policy allows only the inline stylesheet and script (by nonce), the
 /// script's imports, `data:` images and same-origin connections.
-/// `managed` is true if streams can be declared at run time.
-pub(crate) fn console(managed: bool) -> Response<Body> {
+/// `managed` is true if streams can be declared at run time. A node that is not standalone may forward a multiplexed
+/// connection, so its page opens plain ones to get this node's samples.
+pub(crate) fn console(managed: bool, is_standalone: bool) -> Response<Body> {
     let nonce = uuid::Uuid::new_v4().simple().to_string();
     let policy = format!(
         "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; img-src data:; \
@@ -67,7 +68,8 @@ pub(crate) fn console(managed: bool) -> Response<Body> {
     let Ok(policy) = HeaderValue::from_str(&policy) else {
         return json(StatusCode::INTERNAL_SERVER_ERROR, r#"{"detail":"Internal Server Error"}"#);
     };
-    let mut response = with_content_type(StatusCode::OK, "text/html; charset=utf-8", document(&nonce, managed));
+    let mut response =
+        with_content_type(StatusCode::OK, "text/html; charset=utf-8", document(&nonce, managed, is_standalone));
     let headers = response.headers_mut();
     headers.insert(CONTENT_SECURITY_POLICY, policy);
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -87,9 +89,10 @@ pub(crate) fn client_module() -> Response<Body> {
     response
 }
 
-fn document(nonce: &str, managed: bool) -> String {
+fn document(nonce: &str, managed: bool, is_standalone: bool) -> String {
     TEMPLATE
         .replace("{{managed}}", if managed { "yes" } else { "no" })
+        .replace("{{replicated}}", if is_standalone { "no" } else { "yes" })
         .replace("{{nonce}}", nonce)
         .replace("{{version}}", env!("CARGO_PKG_VERSION"))
         .replacen("{{style}}", STYLE, 1)
@@ -102,8 +105,8 @@ mod tests {
 
     #[test]
     fn page_is_complete_and_references_no_external_resources() {
-        let page = document("abc", true);
-        for marker in ["{{managed}}", "{{style}}", "{{script}}", "{{nonce}}", "{{version}}"] {
+        let page = document("abc", true, true);
+        for marker in ["{{managed}}", "{{replicated}}", "{{style}}", "{{script}}", "{{nonce}}", "{{version}}"] {
             assert!(!page.contains(marker), "{marker} was not filled in");
         }
         // The URL in uPlot's banner comment is never fetched.
@@ -118,7 +121,7 @@ mod tests {
 
     #[test]
     fn csp_requires_a_fresh_nonce_per_response() {
-        let (one, two) = (console(true), console(false));
+        let (one, two) = (console(true, true), console(false, false));
         let policy =
             |response: &Response<Body>| response.headers()[CONTENT_SECURITY_POLICY].to_str().expect("ascii").to_owned();
         assert!(policy(&one).starts_with("default-src 'none'; script-src 'nonce-"));

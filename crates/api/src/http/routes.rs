@@ -576,7 +576,12 @@ fn router(settings: &HttpSettings) -> Router<WeakHttpDispatcherRef> {
     if settings.console {
         let infer = post(sample_schema::respond).fallback(|| async { method_not_allowed("POST") });
         router = router.route(SAMPLE_SCHEMA_PATH, infer);
-        router = router.route("/", get(move || async move { page::console(managed) })).route(
+        let console = move |State(app): State<WeakHttpDispatcherRef>| async move {
+            app.with_app(|app| {
+                page::console(managed, app.process.node.get().role == streamcast_sys::NodeRole::Standalone)
+            })
+        };
+        router = router.route("/", get(console)).route(
             console::HISTORY_PATH,
             get(|State(app): State<WeakHttpDispatcherRef>, caller: AuthenticatedHttpCaller| async move {
                 match caller.require_all(AuthAction::StatsRead) {

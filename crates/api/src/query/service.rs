@@ -17,7 +17,12 @@ use utoipa::ToSchema;
 #[schema(as = Query)]
 pub struct SqlRequest {
     /// One SQL statement. Each durable stream is a table.
+    #[serde(default)]
     pub sql: String,
+    /// In place of `sql`, the streams whose rows are merged in the order of event time, as `ndjson` or `arrow`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub replay: Option<serde_json::Value>,
     /// The values of `$1`, `$2` and so on. A string takes the type that its place suggests, and
     /// `{"type": "numeric", "value": "1.5"}` names one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -266,7 +266,7 @@ fn api_keys_work_as_bearer_and_basic_until_revoked() {
         panic!("refused")
     };
     assert_eq!(ops.grants(), &GrantSet::all());
-    let grant = WebSocketAuthorization { principal: ops, action: AuthAction::DataRead, stream: "r".to_owned() };
+    let grant = WebSocketAuthorization { principal: ops, action: AuthAction::DataRead, stream: Some("r".to_owned()) };
     assert!(fixture.authenticator.revalidate(&grant).is_some());
     let mut file = ApiKeyFile::load(&path).unwrap();
     let in_an_hour = crate::api_key::unix_seconds(SystemTime::now()) + 3600;
@@ -288,7 +288,7 @@ fn failed_reload_keeps_the_old_policy() {
     let fixture = fixture("");
     let generation = fixture.authenticator.generation();
     let AuthOutcome::Principal(ann) = fixture.authenticate(&basic("ann", "pw"), "") else { panic!("refused") };
-    let grant = WebSocketAuthorization { principal: ann, action: AuthAction::DataRead, stream: "r".to_owned() };
+    let grant = WebSocketAuthorization { principal: ann, action: AuthAction::DataRead, stream: Some("r".to_owned()) };
     let path = fixture.directory.path().join("policy.toml");
     std::fs::write(&path, "[[principal]]\nname = 7").unwrap();
     assert!(fixture.authenticator.reload().unwrap_err().to_string().contains("policy.toml: line 2"));
@@ -532,8 +532,11 @@ fn token_grants_follow_policy_reloads() {
     fixture.reload_with(&with_issuer(&format!("grants = {{ \"data.read\" = \"r\" }}\n{}", role("desk", "q"))));
     let AuthOutcome::Principal(ann) = fixture.authenticate(&token("ann"), "") else { panic!("refused") };
     let holds = |stream: &str| {
-        let grant =
-            WebSocketAuthorization { principal: ann.clone(), action: AuthAction::DataRead, stream: stream.to_owned() };
+        let grant = WebSocketAuthorization {
+            principal: ann.clone(),
+            action: AuthAction::DataRead,
+            stream: Some(stream.to_owned()),
+        };
         fixture.authenticator.revalidate(&grant).is_some()
     };
     assert_eq!(["r", "q", "p"].map(holds), [true, true, false]);

@@ -39,7 +39,35 @@ pub enum ApiError {
     Json(#[from] serde_json::Error),
 }
 
+impl From<ApiError> for ClientError {
+    fn from(error: ApiError) -> Self {
+        if let ApiError::Client(error) = error { error } else { Self::Api(Box::new(error)) }
+    }
+}
+
 impl ApiError {
+    /// Returns whether the same call can succeed after a delay.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Client(error) => error.is_retryable(),
+            Self::Broker { status, .. } => matches!(status, 429 | 503),
+            Self::Json(_) => false,
+        }
+    }
+
+    /// Returns the broker's error code, if it has answered.
+    #[must_use]
+    pub fn code(&self) -> Option<&str> {
+        if let Self::Broker { code, .. } = self { Some(code) } else { None }
+    }
+
+    /// Converts the error object of a failed query.
+    #[must_use]
+    pub fn from_query(error: &Value) -> Self {
+        Self::from_response(error["status"].as_u64().and_then(|status| status.try_into().ok()).unwrap_or(500), error)
+    }
+
     /// Converts the `error` object of a response.
     fn from_response(status: u16, error: &Value) -> Self {
         let text = |key: &str| error[key].as_str().map(str::to_owned);
@@ -338,10 +366,7 @@ impl Client {
             match response.next_event().await? {
                 QueryEvent::Output(bytes) => output.extend_from_slice(&bytes),
                 QueryEvent::Finished => break,
-                QueryEvent::Failed(error) => {
-                    let status = error["status"].as_u64().and_then(|status| status.try_into().ok());
-                    return Err(ApiError::from_response(status.unwrap_or(500), &error));
-                }
+                QueryEvent::Failed(error) => return Err(ApiError::from_query(&error)),
             }
         }
         let lines = output.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
@@ -349,7 +374,11 @@ impl Client {
     }
 
     /// Runs an admin operation to its end, and returns its result.
-    async fn admin(&self, operation: &str, body: Value) -> Result<Value, ApiError> {
+    /// Runs any operation of the admin API (docs/reference/http-api.md#admin-api), and returns its result.
+    ///
+    /// # Errors
+    /// See [`ApiError`].
+    pub async fn admin(&self, operation: &str, body: Value) -> Result<Value, ApiError> {
         match self.http().admin(operation, &body, drop).await? {
             AdminOutcome::Succeeded(result) => Ok(result),
             // The response's status is sent before the operation ends, so derive it from the kind of error.
@@ -368,17 +397,32 @@ impl Client {
 
 impl ControlApiClient {
     /// Sends a request of the batch API, repeating it up to `retries` times after connection failures.
-    pub(super) async fn call<T: DeserializeOwned>(
+    /// Sends any JSON request to the batch API, and repeats it up to `retries` times after a connection failure.
+    ///
+    /// # Errors
+    /// See [`ApiError`].
+    pub async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
         body: Option<String>,
         retries: usize,
     ) -> Result<T, ApiError> {
+        self.call_with(method, path, body.map(|body| ("application/json", body.into())), retries).await
+    }
+
+    /// Like [`Self::call`], for a body with its media type.
+    pub(super) async fn call_with<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<(&str, tokio_tungstenite::tungstenite::Bytes)>,
+        retries: usize,
+    ) -> Result<T, ApiError> {
         let request = || {
             let request = self.request(method.clone(), path)?;
             Ok(match &body {
-                Some(body) => request.header(CONTENT_TYPE, "application/json").body(body.clone()),
+                Some((media_type, body)) => request.header(CONTENT_TYPE, *media_type).body(body.clone()),
                 None => request,
             })
         };

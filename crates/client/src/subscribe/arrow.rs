@@ -20,14 +20,14 @@ use crate::error::ClientError;
 const OFFSET_COLUMN: &str = "litelink_offset";
 
 /// The rows of one WebSocket message.
-pub(super) struct ArrowFrame {
-    batch: RecordBatch,
+pub(crate) struct ArrowFrame {
+    pub(crate) batch: RecordBatch,
     offsets: Int64Array,
 }
 
 impl ArrowFrame {
     /// Decodes a message, which is a complete Arrow IPC stream.
-    pub(super) fn parse(frame: DataFrame) -> Result<Self, ClientError> {
+    pub(crate) fn parse(frame: DataFrame) -> Result<Self, ClientError> {
         let DataFrame::Binary(bytes) = frame else {
             return Err(ClientError::Protocol("the broker does not support Arrow subscriptions".to_owned()));
         };
@@ -43,7 +43,7 @@ impl ArrowFrame {
     }
 
     /// Returns each row's offset, which is `None` on a live-only stream.
-    pub(super) fn offsets(&self) -> impl Iterator<Item = Option<u64>> {
+    pub(crate) fn offsets(&self) -> impl DoubleEndedIterator<Item = Option<u64>> {
         self.offsets.iter().map(|offset| offset.map(i64::unsigned_abs))
     }
 
@@ -55,7 +55,7 @@ impl ArrowFrame {
     }
 }
 
-fn invalid(error: ArrowError) -> ClientError {
+pub(crate) fn invalid(error: ArrowError) -> ClientError {
     ClientError::Protocol(format!("invalid Arrow message: {error}"))
 }
 

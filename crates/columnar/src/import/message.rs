@@ -34,6 +34,8 @@ const MAX_COLUMN_CHUNKS: usize = 16_384;
 pub struct PublishedArrowRows {
     /// The positive sequence number under the key `streamcast.seq` in the schema's metadata, if any.
     pub first_seq: Option<u64>,
+    /// The idempotency key in the schema's metadata, for an insert over HTTP.
+    pub idempotency_key: Option<String>,
     /// At least one row, as JSON objects that each end with a line feed. They have the stream's column types, but
     /// must still pass [`PublishFrameParser`](streamcast_proto::PublishFrameParser).
     pub ndjson: Vec<u8>,
@@ -73,7 +75,7 @@ fn decode_rows(message: &[u8], layout: &TableLayout) -> Result<PublishedArrowRow
     check_framing(message, limit, max_batches).map_err(bad_frame)?;
     let reader = StreamReader::try_new(message, None).map_err(bad_frame)?;
     let schema = reader.schema();
-    let first_seq = sequence_number(&schema)?;
+    let (first_seq, idempotency_key) = (sequence_number(&schema)?, schema.metadata().get("streamcast.key").cloned());
     let source = SourceBatches { schema, batches: Box::new(std::iter::empty()), is_csv: false, delimiter: None };
     // As in JSON frames, an integer in an epoch column is in the column's unit.
     let options = IngestOptions { any_epoch: true, ..IngestOptions::default() };
@@ -120,7 +122,7 @@ fn decode_rows(message: &[u8], layout: &TableLayout) -> Result<PublishedArrowRow
     if rows == 0 {
         return Err(bad_frame("it has no rows"));
     }
-    Ok(PublishedArrowRows { first_seq, ndjson })
+    Ok(PublishedArrowRows { first_seq, idempotency_key, ndjson })
 }
 
 fn sequence_number(schema: &SchemaRef) -> Result<Option<u64>, PublishFrameError> {

@@ -24,9 +24,9 @@ use crate::replication::body::BodyEncoder;
 use crate::replication::commit_log::ReplicationLink;
 use crate::replication::state::{self, MetadataNotice, PublishedEnd};
 use crate::storage::eviction::{OFFLINE_STEP, ONLINE_STEP};
-use crate::storage::publisher_owners;
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceiptCounter};
 use crate::storage::views::ViewCommit;
+use crate::storage::{cursors, publisher_owners};
 
 /// A change to the journal other than an append of rows.
 ///
@@ -176,6 +176,17 @@ pub enum Command {
         /// The publisher id.
         publisher: String,
     },
+    /// Stores or deletes a named cursor.
+    SetCursor {
+        /// The cursor's stream.
+        stream: u32,
+        /// Name of the principal; empty without a policy.
+        owner: String,
+        /// Name of the cursor.
+        name: String,
+        /// The offset at which its consumer resumes, or `None` to delete it.
+        offset: Option<i64>,
+    },
     /// Erases rows logically, and yields [`CommandOutcome::Erasure`].
     Erase {
         /// The stream whose rows are erased.
@@ -313,6 +324,7 @@ impl Command {
             | Self::RepairLoss { .. }
             | Self::ClearMarks { .. }
             | Self::ReleasePublisher { .. }
+            | Self::SetCursor { .. }
             | Self::MarkErasuresPurged { .. }
             | Self::DeleteStream(_)
             | Self::MarkDeletionPurged { .. }
@@ -464,6 +476,14 @@ impl CommandContext<'_> {
                     publisher_owners::release(connection, stream, &publisher)
                 })
                 .map(done),
+            Command::SetCursor { stream, owner, name, offset } => {
+                let cursor = streamcast_sys::CursorName { owner, name };
+                self.transact("store a cursor", |connection| cursors::write(connection, stream, &cursor, offset))?;
+                if let Some(shared) = self.writer.as_mut().and_then(|writer| writer.stream(stream)?.shared.as_ref()) {
+                    shared.cursors.set(cursor, offset);
+                }
+                Ok(done(()))
+            }
             Command::Erase { stream, offsets, idempotency_key, now_us, replacements } => self
                 .erase(stream, &offsets, idempotency_key.as_ref(), now_us, replacements, None)
                 .map(CommandOutcome::Erasure),

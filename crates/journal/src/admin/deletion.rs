@@ -109,6 +109,7 @@ impl CommandContext<'_> {
             )?;
             if receipts > 0
                 || delete_some_marks(connection, stream)?
+                || crate::storage::cursors::delete_all(connection, stream)?
                 || crate::storage::views::delete_some(connection, stream)?
                 || crate::unique::table::delete_some(connection, stream, STEP_BATCHES)?
             {

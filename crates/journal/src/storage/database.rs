@@ -28,7 +28,7 @@ const APPLICATION_ID: i32 = 0x7363_756a;
 
 /// Schema migrations. Format `n` is the result of applying the first `n` to an empty database. Those after format 12 may
 /// only add tables and columns, so that a [failed upgrade](super::rollback) can undo them.
-const MIGRATIONS: [&str; 14] = [
+const MIGRATIONS: [&str; 15] = [
     "
     CREATE TABLE streams (
         id INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -95,6 +95,7 @@ const MIGRATIONS: [&str; 14] = [
     ) STRICT, WITHOUT ROWID;
 ",
     views::TABLES,
+    super::cursors::TABLE,
 ];
 
 /// Oldest format whose stream records can be read and validated without migrating first.

@@ -2,6 +2,7 @@
 
 pub(crate) mod checksum;
 pub(crate) mod count_cache;
+pub(crate) mod cursors;
 pub(crate) mod database;
 pub(crate) mod eviction;
 pub(crate) mod high_watermark;

@@ -74,6 +74,7 @@ fn every_command() -> Vec<Command> {
         Command::ResetWal,
         Command::MarkErasuresPurged { stream: 1, markers: 4..=4, now_us: 60 },
         Command::Evict { stream: 1, below: 2 },
+        Command::SetCursor { stream: 1, owner: String::new(), name: "c".to_owned(), offset: Some(1) },
         Command::ReleasePublisher { stream: 1, publisher: "p".to_owned() },
         Command::ClearMarks { stream: 1 },
         Command::adopt(restored("c")),

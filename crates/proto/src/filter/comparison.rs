@@ -6,6 +6,7 @@ use std::fmt;
 
 use super::field_path::unquoted;
 use super::operand;
+use super::range_index::{OrderKey, ValueOrder, instant_key, number_key, text_key};
 use crate::json::{JsonValue, is_long_float, unescaped};
 use crate::parse_timestamp_nanos;
 use crate::schema::ColumnDataType;
@@ -86,6 +87,32 @@ impl Comparison {
         }
         all.sort_by_key(|comparison| comparison.operator);
         Ok(all.into())
+    }
+
+    pub(super) fn order(&self) -> ValueOrder {
+        match self.bound {
+            ComparisonBound::Number { .. } | ComparisonBound::Decimal(_) => ValueOrder::Number,
+            ComparisonBound::Float32(_) => ValueOrder::Float32,
+            ComparisonBound::Instant(_) => ValueOrder::Instant,
+            ComparisonBound::Text(_) => ValueOrder::Text,
+        }
+    }
+
+    /// Returns the lowest and the highest key of the values that can satisfy the comparison.
+    pub(super) fn key_bounds(&self) -> (OrderKey, OrderKey) {
+        let (lowest, highest) = (text_key([], 0), text_key([], u8::MAX));
+        let key = |fill| match &self.bound {
+            ComparisonBound::Number { nearest_bits, .. } => Some(number_key(f64::from_bits(*nearest_bits))),
+            ComparisonBound::Decimal(exact) => exact.to_string().parse().ok().map(number_key),
+            ComparisonBound::Float32(bits) => Some(number_key(f32::from_bits(*bits).into())),
+            ComparisonBound::Instant(nanos) => Some(instant_key(*nanos)),
+            ComparisonBound::Text(text) => Some(text_key(text.bytes(), fill)),
+        };
+        match self.operator {
+            ComparisonOperator::Gt | ComparisonOperator::Gte => (key(0).unwrap_or(lowest), highest),
+            ComparisonOperator::Lt | ComparisonOperator::Lte => (lowest, key(0).unwrap_or(highest)),
+            ComparisonOperator::Prefix => (key(0).unwrap_or(lowest), key(u8::MAX).unwrap_or(highest)),
+        }
     }
 
     /// Returns whether the canonical JSON `value` satisfies the comparison. Null and values of other types never do.

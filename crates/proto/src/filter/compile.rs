@@ -101,7 +101,9 @@ impl CompiledFilter {
                 return Err(invalid(name, "the filter also names it in another case"));
             }
             fields.push((path, field));
-            FilterTerm::check_shape(value).map_err(|reason| invalid(name, reason))?;
+            if !(filter.allows_empty_lists && *value == JsonValue::Array(Vec::new())) {
+                FilterTerm::check_shape(value).map_err(|reason| invalid(name, reason))?;
+            }
         }
         let mut terms = Vec::with_capacity(filter.terms.len());
         let literals = LazyCell::new(|| filter.terms_with_float_literals());
@@ -176,6 +178,22 @@ impl CompiledFilter {
             (term.texts.len() + term.comparisons.len() + 1) * VALUE_OVERHEAD_BYTES + term.path.nested_memory_bytes()
         });
         names.chain(terms).sum::<usize>() + 5 * self.key.len()
+    }
+
+    pub(super) fn terms(&self) -> &[FilterTerm] {
+        &self.terms
+    }
+
+    /// Returns whether every row matches for which a [`FilterIndex`](crate::FilterIndex) yields this filter.
+    #[must_use]
+    pub fn is_decided_by_index(&self) -> bool {
+        self.window.is_none() && self.terms.len() <= 1 && self.terms.iter().all(FilterTerm::is_equality)
+    }
+
+    /// Returns whether a term has an empty list of values, so that no row matches.
+    #[must_use]
+    pub fn matches_nothing(&self) -> bool {
+        self.equality_terms().any(|term| term.texts.is_empty() && !term.matches_null)
     }
 
     /// Iterates over the terms that a hash index can look up.

@@ -2,13 +2,14 @@
 //!
 //! A filter is a conjunction of terms, so one failing term rules it out. Each filter is indexed under the values of its
 //! most selective term and evaluated only for rows with one of those values. For `{"account":7,"region":"eu"}` that
-//! term is `account` once another filter is indexed under the same region. Only equality terms can be indexed, so a
-//! filter that has only ranges and prefixes is a candidate for every row.
+//! term is `account` once another filter is indexed under the same region. Equality terms are in hash tables, and
+//! ranges and prefixes in interval trees.
 
 use std::collections::HashMap;
 
 use super::compile::CompiledFilter;
 use super::field_path::FieldPath;
+use super::range_index::RangeIndex;
 use super::term::FilterTerm;
 use crate::row::index::RowFieldIndex;
 
@@ -18,9 +19,10 @@ pub struct FilterIndex {
     columns: Vec<FilterIdsByColumnValue>,
     /// Maps a column name to its position in `columns`. On a stream without a schema, each filter may add a new column.
     column_positions: HashMap<Box<str>, usize>,
-    /// Ids of filters without an equality term, which may match any row.
+    ranges: RangeIndex,
+    /// Ids of the filters that are indexed under no term, and so may match any row.
     unconditional: Vec<u32>,
-    /// Maps a filter's id to the position, among that filter's equality terms, of the term under which it is indexed.
+    /// Maps a filter's id to the position, among that filter's terms, of the term under which it is indexed.
     indexed_terms: HashMap<u32, usize>,
 }
 
@@ -42,10 +44,15 @@ impl FilterIndex {
 
     /// Adds a filter to the index under the caller-chosen `filter_id`.
     pub fn insert(&mut self, filter_id: u32, predicate: &CompiledFilter) {
-        let Some((at, term)) = self.most_selective_term(predicate) else {
+        let chosen = self.most_selective_term(predicate);
+        let Some((at, term)) = chosen.filter(|(_, term)| term.is_equality() || self.ranges.insert(filter_id, term))
+        else {
             return insert_sorted(&mut self.unconditional, filter_id);
         };
         self.indexed_terms.insert(filter_id, at);
+        if !term.is_equality() {
+            return;
+        }
         let position = *self.column_positions.entry(term.path.name().into()).or_insert_with(|| {
             let column = FilterIdsByColumnValue { path: term.path.clone(), by_text: HashMap::new(), null: Vec::new() };
             self.columns.push(column);
@@ -63,11 +70,16 @@ impl FilterIndex {
     /// Chooses the column condition under which the filter `predicate` is indexed: the one whose values are shared with
     /// the fewest other filters on average. Ties go to the condition with fewer values.
     fn most_selective_term<'p>(&self, predicate: &'p CompiledFilter) -> Option<(usize, &'p FilterTerm)> {
-        let mut terms = predicate.equality_terms().enumerate();
-        if predicate.equality_terms().count() == 1 {
+        let mut terms = predicate.terms().iter().enumerate();
+        if terms.len() == 1 {
             return terms.next();
         }
         let selectivity = |term: &FilterTerm| {
+            if !term.is_equality() {
+                // A range may match far more rows than a value, so it counts as more widely shared than it is.
+                let sharing = self.ranges.sharing(term);
+                return (if sharing < 16 { 16 + sharing } else { usize::MAX }, usize::MAX);
+            }
             let values = term.texts.len() + usize::from(term.matches_null);
             let indexed = self.column_positions.get(term.path.name()).map(|position| &self.columns[*position]).map_or(
                 0,
@@ -86,7 +98,10 @@ impl FilterIndex {
         let Some(at) = self.indexed_terms.remove(&filter_id) else {
             return remove_sorted(&mut self.unconditional, filter_id);
         };
-        let Some(term) = predicate.equality_terms().nth(at) else { return };
+        let Some(term) = predicate.terms().get(at) else { return };
+        if !term.is_equality() {
+            return self.ranges.remove(filter_id, term);
+        }
         let Some(&position) = self.column_positions.get(term.path.name()) else { return };
         let column = &mut self.columns[position];
         remove_sorted(&mut column.null, filter_id);
@@ -114,7 +129,7 @@ impl FilterIndex {
     /// Returns the number of lookups that [`FilterIndex::candidates`] makes for a row.
     #[must_use]
     pub fn column_count(&self) -> usize {
-        self.columns.len()
+        self.columns.len() + self.ranges.column_count()
     }
 
     /// Calls `candidate` once with the id of each filter that may match `row`. Every matching filter is included;
@@ -122,6 +137,7 @@ impl FilterIndex {
     #[inline]
     pub fn candidates(&self, row: &[u8], index: &RowFieldIndex, mut candidate: impl FnMut(u32)) {
         self.unconditional.iter().copied().for_each(&mut candidate);
+        self.ranges.candidates(row, index, &mut candidate);
         for column in &self.columns {
             let indexed = match column.path.find_indexed(row, index) {
                 None | Some(b"null") => Some(&column.null),
@@ -203,6 +219,8 @@ mod tests {
                     Just("{}".to_owned()),
                     (0..4).prop_map(|a| format!(r#"{{"a":{{"gt":{a}}}}}"#)),
                     (0..4, 0..3).prop_map(|(a, b)| format!(r#"{{"a":{{"lte":{a}}},"b":"{b}"}}"#)),
+                    (-2..4, -2..4).prop_map(|(low, high)| format!(r#"{{"a":{{"gte":{low},"lt":{high}}}}}"#)),
+                    "[0-3]{0,2}".prop_map(|b| format!(r#"{{"b":{{"prefix":"{b}"}}}}"#)),
                     (0..4).prop_map(|a| format!(r#"{{"a":{a}}}"#)),
                     (0..4, 0..3).prop_map(|(a, b)| format!(r#"{{"a":[{a},null],"b":"{b}"}}"#)),
                     (0..3, any::<bool>()).prop_map(|(b, c)| format!(r#"{{"b":["{b}","9"],"c":{c}}}"#)),

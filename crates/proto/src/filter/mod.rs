@@ -6,9 +6,11 @@ pub(crate) mod compile;
 pub(crate) mod conflation_key;
 pub(crate) mod field_path;
 pub(crate) mod filter_index;
+pub(crate) mod key_change;
 mod operand;
 pub(crate) mod parse;
 pub(crate) mod projection;
+mod range_index;
 mod term;
 pub(crate) mod value_index;
 

@@ -44,6 +44,7 @@ pub struct ParsedRowFilter {
     text: String,
     /// The filter as the client wrote it.
     source: Box<str>,
+    pub(super) allows_empty_lists: bool,
 }
 
 impl ParsedRowFilter {
@@ -56,9 +57,24 @@ impl ParsedRowFilter {
         let value = parse(text.as_bytes())?;
         let (source, text) = (text.into(), value.to_text());
         match value {
-            JsonValue::Object(terms) => Ok(ParsedRowFilter { terms, text, source }),
+            JsonValue::Object(terms) => Ok(ParsedRowFilter { terms, text, source, allows_empty_lists: false }),
             other => Err(FilterError::NotAnObject(other.kind())),
         }
+    }
+
+    /// Accepts an empty array of values, which matches no row. A watch list can be empty.
+    #[must_use]
+    pub fn with_empty_lists(self) -> Self {
+        Self { allows_empty_lists: true, ..self }
+    }
+
+    /// Iterates over the terms that list only strings, as pairs of the column's name and those strings.
+    pub fn string_lists(&self) -> impl Iterator<Item = (&str, Vec<&str>)> {
+        self.terms.iter().filter_map(|(name, value)| {
+            let values = if let JsonValue::Array(items) = value { items } else { std::slice::from_ref(value) };
+            let strings = values.iter().map(|it| if let JsonValue::String(text) = it { Some(&**text) } else { None });
+            Some((name.as_str(), strings.collect::<Option<_>>()?))
+        })
     }
 
     /// Returns the terms with each float replaced by its source text, as a string. A decimal column needs all digits.

@@ -20,6 +20,7 @@ mod code {
     pub(super) const TRY_AGAIN_LATER: u16 = 1013;
     pub(super) const BAD_REQUEST: u16 = 4400;
     pub(super) const CREDENTIALS_EXPIRED: u16 = 4401;
+    pub(super) const ACCESS_DENIED: u16 = 4403;
     pub(super) const NO_SUCH_STREAM: u16 = 4404;
     pub(super) const SUPERSEDED: u16 = 4409;
     pub(super) const STREAM_RETIRED: u16 = 4410;
@@ -45,6 +46,10 @@ pub enum WebSocketCloseReason {
     },
     /// 4401: the client's credentials expired or were revoked. The client may reconnect with new ones.
     CredentialsExpired,
+    /// 4403: the client of a multiplexed connection may not read the stream.
+    AccessDenied,
+    /// 1000: the client has ended a subscription of a multiplexed connection.
+    Unsubscribed,
     /// Close code 4404: the requested stream does not exist or is not active.
     NoSuchStream {
         /// Sorted names of the streams in the broker's configuration, as a hint to the client; `None` if streams are
@@ -142,7 +147,8 @@ impl WebSocketCloseReason {
     pub fn code(&self) -> u16 {
         match self {
             WebSocketCloseReason::StreamStopping | WebSocketCloseReason::ClosedByOperator => code::GOING_AWAY,
-            WebSocketCloseReason::UntilReached => code::NORMAL,
+            WebSocketCloseReason::UntilReached | WebSocketCloseReason::Unsubscribed => code::NORMAL,
+            WebSocketCloseReason::AccessDenied => code::ACCESS_DENIED,
             WebSocketCloseReason::SnapshotInterrupted => code::TRY_AGAIN_LATER,
             WebSocketCloseReason::ProtocolError => code::PROTOCOL_ERROR,
             WebSocketCloseReason::InvalidUtf8 => code::INVALID_UTF8,
@@ -189,6 +195,8 @@ impl WebSocketCloseReason {
             }
             WebSocketCloseReason::NoSuchStream { serves: None } => reason_json("no_such_stream", &[]),
             WebSocketCloseReason::CredentialsExpired => reason_json("credentials_expired", &[]),
+            WebSocketCloseReason::AccessDenied => reason_json("forbidden", &[]),
+            WebSocketCloseReason::Unsubscribed => "unsubscribed".to_owned(),
             WebSocketCloseReason::Superseded => reason_json("superseded", &[]),
             WebSocketCloseReason::PublisherOwned => reason_json("publisher_owned", &[]),
             WebSocketCloseReason::StreamRetired { at_us, end_offset } => reason_json(

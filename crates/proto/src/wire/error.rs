@@ -14,7 +14,8 @@ pub struct FrameDecodeError {
 
 impl FrameDecodeError {
     /// Creates an error for the kind of frame named `frame`, such as "greeting".
-    pub(super) fn new(frame: &'static str, detail: impl ToString) -> Self {
+    #[must_use]
+    pub fn new(frame: &'static str, detail: impl ToString) -> Self {
         Self { frame, detail: detail.to_string() }
     }
 }

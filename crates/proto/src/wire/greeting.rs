@@ -9,13 +9,16 @@ use serde_json::Value;
 
 use super::error::FrameDecodeError;
 use crate::json::{self, push_i64, push_string};
-use crate::{RowProjection, WireFormat};
+use crate::{Notices, RowProjection, WireFormat};
 
 /// Wire protocol version that the broker announces in the greeting.
 const PROTOCOL_VERSION: &str = "4";
 
 /// The message sent on a silent connection that requested heartbeats (docs/reference/protocol.md#heartbeats).
 pub const HEARTBEAT_MESSAGE: &[u8] = br#"{"heartbeat":true}"#;
+
+/// The greeting of a multiplexed connection.
+pub const MULTIPLEX_GREETING: &[u8] = br#"{"streamcast":4,"multiplex":true}"#;
 
 /// Borrowed contents of a greeting frame, for encoding by the broker.
 #[derive(Debug, Default, Clone, Copy)]
@@ -57,6 +60,8 @@ pub struct BorrowedGreetingFrame<'a> {
     pub format: WireFormat,
     /// Heartbeat interval in seconds. Omitted from the JSON if `None`.
     pub heartbeat_s: Option<u8>,
+    /// The control messages that the subscriber gets. Omitted from the JSON if there are none.
+    pub notices: Notices,
     /// Id and last stored sequence number of an exactly-once publisher. Omitted from the greeting's JSON if `None`.
     pub publisher: Option<PublisherResumePositionRef<'a>>,
 }
@@ -159,6 +164,9 @@ impl BorrowedGreetingFrame<'_> {
         if let Some(seconds) = self.heartbeat_s {
             push_key(&mut out, "heartbeat_s");
             push_i64(&mut out, i64::from(seconds));
+        }
+        if !self.notices.is_empty() {
+            push_names(&mut out, "control", self.notices.names());
         }
         if let Some(mark) = self.publisher {
             push_key(&mut out, "publisher");
@@ -335,6 +343,7 @@ mod tests {
             metadata_hint: Some("file:///hint"),
             stream_id: Some("79c6ab49-7ea5-482d-8bb0-9eef7a4b4b14"),
             filter: Some("{\"a\":1.0}"),
+            notices: Default::default(),
             conflate: Some((&["a".to_owned(), "b\"".to_owned()], 250)),
             columns: None,
             time: None,

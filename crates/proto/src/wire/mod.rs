@@ -3,8 +3,10 @@
 
 pub(crate) mod batch;
 pub(crate) mod close;
+pub(crate) mod control;
 pub(crate) mod error;
 pub(crate) mod greeting;
+pub(crate) mod multiplex;
 pub(crate) mod progress;
 pub(crate) mod publish;
 pub(crate) mod range;

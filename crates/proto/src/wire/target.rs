@@ -1,6 +1,7 @@
 //! Parsing of WebSocket request targets: `/<name>?offset=…&where=…&conflate=…&publish&publisher=…`
 //! (docs/reference/protocol.md#urls-and-parameters).
 
+use super::control::Notices;
 use super::range::RangeParams;
 use crate::filter::parse::ParsedRowFilter;
 
@@ -82,6 +83,10 @@ pub struct RequestTarget {
     pub publish: bool,
     /// Exactly-once publisher id.
     pub publisher: Option<String>,
+    /// The control messages that a subscriber requests.
+    pub notices: Notices,
+    /// Whether the connection carries many subscriptions. It then names no stream.
+    pub multiplex: bool,
 }
 
 /// Error for an invalid request target, answered with close code 4400. Includes the stream name and action, which
@@ -109,13 +114,29 @@ pub fn parse_target(raw_target: &[u8]) -> Result<RequestTarget, InvalidRequestTa
     };
     let path = percent_decode(path, false);
     let name = path.trim_start_matches('/').to_owned();
-    let parameters = QueryParameters::split(query);
+    let pairs = query.split(|&byte| byte == b'&').filter(|segment| !segment.is_empty()).map(|segment| {
+        let (key, value) = match memchr::memchr(b'=', segment) {
+            Some(at) => (&segment[..at], &segment[at + 1..]),
+            None => (segment, &b""[..]),
+        };
+        (percent_decode(key, true), percent_decode(value, true))
+    });
+    parse_parameters(name, pairs)
+}
+
+/// Checks the decoded parameters of a request for the stream `name`.
+pub(super) fn parse_parameters(
+    name: String,
+    pairs: impl IntoIterator<Item = (String, String)>,
+) -> Result<RequestTarget, InvalidRequestTarget> {
+    let parameters = QueryParameters::collect(pairs);
     let publish = parameters.publish.is_some();
     let format = if parameters.format.as_deref() == Some("arrow") { WireFormat::Arrow } else { WireFormat::Json };
-    match parameters.check().and_then(|checked| Ok((checked, parameters.range()?, parameters.heartbeat_s()?))) {
-        Ok(((offset, filter, conflate), range, heartbeat_s)) => {
+    let rest = || Ok::<_, String>((parameters.range()?, parameters.heartbeat_s()?, parameters.notices(&name)?));
+    match parameters.check().and_then(|checked| Ok((checked, rest()?))) {
+        Ok(((offset, filter, conflate), (range, heartbeat_s, notices))) => {
             let skips_backfills = parameters.backfills.is_some();
-            let QueryParameters { columns, progress, publisher, .. } = parameters;
+            let QueryParameters { columns, progress, publisher, multiplex, .. } = parameters;
             Ok(RequestTarget {
                 name,
                 offset,
@@ -129,6 +150,8 @@ pub fn parse_target(raw_target: &[u8]) -> Result<RequestTarget, InvalidRequestTa
                 skips_backfills,
                 publish,
                 publisher,
+                notices,
+                multiplex,
             })
         }
         Err(detail) => Err(InvalidRequestTarget { detail, name, publish }),
@@ -138,15 +161,23 @@ pub fn parse_target(raw_target: &[u8]) -> Result<RequestTarget, InvalidRequestTa
 /// Returns the resource that a request target must be authorized for, and whether the connection publishes. Works on
 /// invalid targets too, because authorization comes first (docs/reference/protocol.md#handshake).
 ///
-/// Only one leading slash is stripped: `//name` reaches the same stream as `/name`, but needs its own grant.
+/// Only one leading slash is stripped: `//name` reaches the same stream as `/name`, but needs its own grant. A
+/// multiplexed connection has no resource: it needs the action on any stream, and each subscription is checked later.
 #[must_use]
-pub fn target_access(raw_target: &[u8]) -> (String, bool) {
-    let publish = match parse_target(raw_target) {
-        Ok(target) => target.publish,
-        Err(invalid) => invalid.publish,
-    };
+pub fn target_access(raw_target: &[u8]) -> (Option<String>, bool) {
+    if has_parameter(raw_target, "multiplex") {
+        return (None, false);
+    }
     let path = percent_decode(raw_target.split(|&byte| byte == b'?').next().unwrap_or_default(), false);
-    (path.strip_prefix('/').unwrap_or(&path).to_owned(), publish)
+    (Some(path.strip_prefix('/').unwrap_or(&path).to_owned()), has_parameter(raw_target, "publish"))
+}
+
+/// Returns whether the query of a request target has the parameter `name`. Works on invalid targets too.
+#[must_use]
+pub fn has_parameter(raw_target: &[u8], name: &str) -> bool {
+    let query = raw_target.splitn(2, |&byte| byte == b'?').nth(1).unwrap_or_default();
+    let mut keys = query.split(|&byte| byte == b'&').filter_map(|pair| pair.split(|&byte| byte == b'=').next());
+    keys.any(|key| percent_decode(key, true) == name)
 }
 
 /// Returns whether `name` is valid for a managed stream: up to 128 ASCII letters, digits, `_`, `.` and `-`, starting
@@ -174,6 +205,11 @@ struct QueryParameters {
     publish: Option<String>,
     publisher: Option<String>,
     range: Vec<(String, String)>,
+    /// Every value of `control`, because the subprotocol adds one.
+    control: Vec<String>,
+    multiplex: bool,
+    /// Whether there is a parameter that a multiplexed connection does not take.
+    concerns_one_stream: bool,
     unknown: Vec<String>,
 }
 
@@ -181,16 +217,14 @@ struct QueryParameters {
 type SubscriberQueryParams = (Option<OffsetQueryParam>, Option<ParsedRowFilter>, Option<ConflationQueryParams>);
 
 impl QueryParameters {
-    fn split(query: &[u8]) -> Self {
+    fn collect(pairs: impl IntoIterator<Item = (String, String)>) -> Self {
         let mut parameters = QueryParameters::default();
-        for segment in query.split(|&byte| byte == b'&').filter(|segment| !segment.is_empty()) {
-            let (key, value) = match memchr::memchr(b'=', segment) {
-                Some(at) => (&segment[..at], &segment[at + 1..]),
-                None => (segment, &b""[..]),
-            };
-            let key = percent_decode(key, true);
-            let value = Some(percent_decode(value, true));
+        for (key, value) in pairs {
+            let value = Some(value);
+            parameters.concerns_one_stream |= !matches!(key.as_str(), "multiplex" | "heartbeat_s");
             match key.as_str() {
+                "multiplex" => parameters.multiplex = true,
+                "control" => parameters.control.extend(value),
                 "offset" => parameters.offset = value,
                 "where" => parameters.filter = value,
                 "conflate" => parameters.conflate = value,
@@ -267,6 +301,17 @@ impl QueryParameters {
         }
         let get = |name: &str| self.range.iter().rfind(|(key, _)| key == name).map(|(_, value)| value.as_str());
         RangeParams::parse_request(get, self.offset.is_some()).map_err(|error| error.to_string())
+    }
+
+    /// Also checks that `multiplex` stands alone.
+    fn notices(&self, stream: &str) -> Result<Notices, String> {
+        if self.multiplex && (self.concerns_one_stream || !stream.is_empty()) {
+            return Err("multiplex takes no stream, and no other parameter than heartbeat_s".to_owned());
+        }
+        if !self.control.is_empty() && (self.publish.is_some() || self.progress) {
+            return Err("control cannot be combined with publish or progress".to_owned());
+        }
+        Notices::parse(self.control.iter().flat_map(|names| names.split(',')))
     }
 
     fn heartbeat_s(&self) -> Result<Option<u8>, String> {

@@ -87,8 +87,8 @@ impl FilteredFeed {
 }
 
 /// Estimates the work of testing one row against `predicate`. Long lists of values are hashed.
-fn filter_work(predicate: &CompiledFilter) -> u64 {
-    STEP_WORK + predicate.key().len().min(4096) as u64
+pub(super) fn filter_work(predicate: &CompiledFilter) -> u64 {
+    if predicate.is_decided_by_index() { 0 } else { STEP_WORK + predicate.key().len().min(4096) as u64 }
 }
 
 impl StreamFanoutHub {
@@ -158,11 +158,11 @@ impl StreamFanoutHub {
                 if usage.overrun.is_some() {
                     return;
                 }
-                let mut row_work = filter_work(&filtered.predicate);
+                let mut row_work = filtered.test_work.max(STEP_WORK);
                 if filtered.superseded.as_ref().is_some_and(|rows| rows.borrow().get(number) == Some(&true)) {
                     row_work = STEP_WORK / 8;
-                } else if filtered.predicate.matches_indexed(row, index) {
-                    let frame = match filtered.output.projection() {
+                } else if filtered.test_work == 0 || filtered.predicate.matches_indexed(row, index) {
+                    let frame = match if filtered.is_verbatim { None } else { filtered.output.projection() } {
                         Some(projection) => projector.project(projection, frame, index),
                         None => frame,
                     };
@@ -182,7 +182,8 @@ impl StreamFanoutHub {
                     usage.has_match = true;
                     usage.bytes += grown_bytes;
                     budget_bytes -= grown_bytes;
-                    let copies = if filtered.output.is_arrow() { ARROW_WORK_FACTOR } else { 1 };
+                    let copies =
+                        if !filtered.is_verbatim && filtered.output.is_arrow() { ARROW_WORK_FACTOR } else { 1 };
                     row_work += copies * (STEP_WORK + frame.len() as u64);
                 }
                 usage.work += row_work;
@@ -256,7 +257,7 @@ impl StreamFanoutHub {
                 self.dispatch.insert(slot_index, &filtered.predicate);
             }
             // Most of the work of an Arrow feed is still to come.
-            if usage.overrun.is_none() && filtered.output.is_arrow() {
+            if usage.overrun.is_none() && !filtered.is_verbatim && filtered.output.is_arrow() {
                 arrow_work += ARROW_WORK_FACTOR * filtered.bytes.len() as u64;
                 if arrow_work > CLOCK_CHECK_WORK.max(ALWAYS_SERVED_FEEDS * block_bytes as u64) {
                     timer.charge();

@@ -10,7 +10,7 @@ use crate::output::first_offset;
 
 impl SessionPosition {
     /// Replaces the start and the end that a subscriber once requested, which may be relative to that time.
-    pub(super) fn apply_to(self, target: &mut RequestTarget) {
+    pub(crate) fn apply_to(self, target: &mut RequestTarget) {
         target.offset = self.next_offset.map(OffsetQueryParam::At);
         let pin = |bound: Option<TimeBound>, resolved_us: Option<i64>| Some(bound?.pinned(resolved_us?));
         target.range = RangeParams {
@@ -21,6 +21,17 @@ impl SessionPosition {
 }
 
 impl PubSubSessionHandler {
+    /// Whether a subscriber has started and has been sent any snapshot, so that an offset describes its position.
+    pub(crate) fn is_resumable(&self, engine: &mut PubSubShardEngine, id: ConnId) -> bool {
+        let has_unsent_rows = engine.has_unsent_rows(id);
+        let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return false };
+        let may_have_unsent_snapshot = has_unsent_rows && session.range.as_ref().is_some_and(|it| it.summary.is_some());
+        matches!(session.phase, SubscriberPhase::Replay(_) | SubscriberPhase::Live)
+            && !session.is_dropped
+            && session.snapshot_position().is_none()
+            && !may_have_unsent_snapshot
+    }
+
     /// Takes a subscriber out of its feed, whose conflated rows must have been flushed. Returns its position; `None` if
     /// it has not started. Unsent rows stay in its output queue if they cannot be replayed.
     pub(crate) fn leave_for_handover(

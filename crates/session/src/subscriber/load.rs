@@ -31,7 +31,7 @@ impl SubscriberSession {
         None
     }
 
-    fn is_in_feed(&self) -> bool {
+    pub(super) fn is_in_feed(&self) -> bool {
         match &self.phase {
             SubscriberPhase::Live => true,
             SubscriberPhase::Replay(replay) => replay.attached,

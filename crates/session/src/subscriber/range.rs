@@ -6,9 +6,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use streamcast_journal::PageEncoder as _;
-use streamcast_proto::{RangeParams, SnapshotSummary, TimeBound, WebSocketCloseReason};
+use streamcast_proto::{CompiledFilter, RangeParams, RangeStart, SnapshotSummary, TimeBound, WebSocketCloseReason};
 use streamcast_seek::{LatestSnapshot, RangeRequest, ResolvedRange, SeekError, SeekTask, SnapshotPage};
 use streamcast_shards::{ConnId, ShardCommand, deflate_page};
 
@@ -16,11 +17,15 @@ use super::{SubscriberPhase, SubscriberSession, refusal_close_reason};
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
 use crate::message::SessionInboxMessage;
 
+/// Pause before a snapshot is requested again because it is older than a change of keys.
+const OUTDATED_SNAPSHOT_PAUSE: Duration = Duration::from_millis(50);
+
 /// A result from the seek thread for one subscriber.
 #[derive(Debug)]
 pub enum RangeEvent {
-    /// The subscriber's parameters were resolved against the given frontier.
-    Resolved(ResolvedRange, i64),
+    /// The subscriber's parameters were resolved against the given frontier. The last field describes the part of a
+    /// snapshot that is sent.
+    Resolved(ResolvedRange, i64, Option<SnapshotSummary>),
     /// The `until` time has passed, and the rows before it end at this offset.
     End(i64),
     /// Frames of the snapshot, and the offset of its next row if any remain.
@@ -50,21 +55,41 @@ pub(super) struct RangeState {
     pub(super) summary: Option<SnapshotSummary>,
     /// The snapshot and the offset of its next row, until its last page is queued.
     snapshot: Option<(Arc<LatestSnapshot>, i64)>,
+    /// Set if the snapshot is only for keys that were added at an offset. Their later rows are in the replay.
+    added_keys: Option<(AddedKeys, i64)>,
     task: Option<SeekTask>,
 }
+
+/// The filter that selects the keys which a change has added, and its JSON text.
+pub(crate) type AddedKeys = (Arc<CompiledFilter>, String);
 
 impl RangeState {
     /// Returns `None` if the subscriber has no range parameters.
     pub(super) fn new(params: RangeParams) -> Option<Box<Self>> {
         let end = RangeEnd::Open;
-        let state = || Self { params, start: None, until_us: None, end, summary: None, snapshot: None, task: None };
+        let state = || Self {
+            params,
+            start: None,
+            until_us: None,
+            end,
+            summary: None,
+            snapshot: None,
+            added_keys: None,
+            task: None,
+        };
         (!params.is_empty()).then(|| Box::new(state()))
+    }
+
+    /// Starts with the latest rows of `keys`, and continues at `offset`.
+    pub(super) fn for_added_keys(keys: AddedKeys, offset: i64) -> Option<Box<Self>> {
+        let state = Self::new(RangeParams { start: Some(RangeStart::Snapshot), until: None })?;
+        Some(Box::new(Self { added_keys: Some((keys, offset)), ..*state }))
     }
 }
 
 impl SubscriberSession {
     /// The `since` time in microseconds since the Unix epoch, if it selects rows by event time.
-    pub(super) fn since_us(&self) -> Option<i64> {
+    pub(crate) fn since_us(&self) -> Option<i64> {
         let since_ns = self.selector.predicate.as_ref()?.time_window()?.since_ns?;
         Some(TimeBound::from_nanos(since_ns).resolve(0))
     }
@@ -103,33 +128,50 @@ impl PubSubSessionHandler {
     pub(super) fn attach_range(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
         let send = self.range_sender(id);
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
-        let omits_rows = session.omits_rows();
+        let (omits_rows, max_replay) = (session.omits_rows(), session.max_replay());
         let (stream, Some(range)) = (&session.stream, &mut session.range) else { return };
         // A snapshot from before an erasure is taken again.
         if let Some(start) = range.start.filter(|at| range.summary.is_none() || !stream.erased.has_erasure_from(*at)) {
+            let start = range.added_keys.as_ref().map_or(start, |(_, offset)| *offset);
             return self.join(engine, id, Some(start));
         }
         let Some((journal_id, frontier)) = stream.journal_id.zip(self.hubs[stream.index as usize].frontier) else {
             return self.refuse(engine, id, &WebSocketCloseReason::NotDurable);
         };
+        let (added_keys, added_at) = range.added_keys.clone().unzip();
+        let (filter, filter_text) = match added_keys {
+            Some((filter, text)) => (Some(filter), Some(text)),
+            None => (session.selector.predicate.clone(), session.filter.as_deref().map(str::to_owned)),
+        };
         let request = RangeRequest {
             params: range.params,
             offset: session.offset.take().map(|offset| session.stream.start_position(offset)),
-            filter: session.selector.predicate.clone().filter(|_| omits_rows).map(|filter| filter as _),
-            filter_text: session.filter.as_deref().filter(|_| stream.is_relayed()).map(str::to_owned),
+            filter: filter.filter(|_| omits_rows).map(|filter| filter as _),
+            filter_text: filter_text.filter(|_| stream.is_relayed()),
             index: stream.key_index.clone(),
             snapshot_page: SnapshotPage::ALL,
             frontier,
-            max_replay: stream.settings.max_replay.filter(|_| self.handover.position(id).is_none()),
+            max_replay: max_replay.filter(|_| self.handover.position(id).is_none()),
         };
         let log = self.context.seek.log(journal_id, &stream.shared);
         range.task = Some(self.context.seek.spawn(async move {
-            let resolved = match log.resolve(request).await {
-                Ok(resolved) => resolved,
-                Err(error) => return send(RangeEvent::Failed(error)),
+            let resolved = loop {
+                match log.resolve(request.clone()).await {
+                    // A relay shares a snapshot among requests for a while.
+                    Ok(resolved) if Some(resolved.start) < added_at => {
+                        tokio::time::sleep(OUTDATED_SNAPSHOT_PAUSE).await
+                    }
+                    Ok(resolved) => break resolved,
+                    Err(error) => return send(RangeEvent::Failed(error)),
+                }
             };
+            let end_offset = added_at.unwrap_or(resolved.start);
+            let summary = resolved.snapshot.as_ref().map(|it| SnapshotSummary {
+                rows: (it.row_count() - it.rows_from(end_offset).count()) as u64,
+                end_offset: end_offset.unsigned_abs(),
+            });
             let pending_us = resolved.until_us.filter(|_| resolved.end.is_none());
-            send(RangeEvent::Resolved(resolved, frontier));
+            send(RangeEvent::Resolved(resolved, frontier, summary));
             if let Some(until_us) = pending_us {
                 send(log.wait_for_end(until_us).await.map_or_else(RangeEvent::Failed, RangeEvent::End));
             }
@@ -141,7 +183,7 @@ impl PubSubSessionHandler {
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
         let Some(range) = &mut session.range else { return };
         match event {
-            RangeEvent::Resolved(ResolvedRange { snapshot, start, until_us, end }, frontier) => {
+            RangeEvent::Resolved(ResolvedRange { snapshot, start, until_us, end }, frontier, summary) => {
                 (range.start, range.until_us) = (Some(start), until_us);
                 range.end = match (end, until_us) {
                     (Some(end), _) => RangeEnd::At(end),
@@ -150,9 +192,7 @@ impl PubSubSessionHandler {
                     }
                     (None, _) => RangeEnd::Open,
                 };
-                range.summary = snapshot
-                    .as_ref()
-                    .map(|it| SnapshotSummary { rows: it.row_count() as u64, end_offset: start.unsigned_abs() });
+                range.summary = summary;
                 range.snapshot = snapshot.map(|snapshot| (snapshot, 0));
                 let hub = &mut self.hubs[session.stream.index as usize];
                 hub.next_until_us = hub.next_until_us.into_iter().chain(until_us.filter(|_| end.is_none())).min();
@@ -250,8 +290,9 @@ impl PubSubSessionHandler {
         let Some(range) = &mut session.range else { return };
         let Some((snapshot, from)) = range.snapshot.clone() else { return };
         let (send, mut writer) = (self.range_sender(id), session.selector.output.writer());
+        let end = range.added_keys.as_ref().map_or(i64::MAX, |(_, offset)| *offset);
         range.task = Some(self.context.seek.spawn_snapshot_work(async move {
-            let mut rows = snapshot.rows_from(from).enumerate();
+            let mut rows = snapshot.rows_from(from).take_while(|row| row.offset < end).enumerate();
             let next = rows.find(|(at, row)| !writer.push(*row, if *at == 0 { usize::MAX } else { max_bytes }));
             let next = next.map(|(_, row)| row.offset);
             send(match writer.finish() {

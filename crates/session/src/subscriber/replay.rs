@@ -19,6 +19,7 @@ impl PubSubSessionHandler {
             |phase: &SubscriberPhase| matches!(phase, SubscriberPhase::Replay(replay) if replay.reading.is_none());
         if engine.is_closing(id)
             || !matches!(engine.session(id), Some(ConnectionSession::Subscriber(it)) if is_due(&it.phase))
+            || !self.mark_replay_end(engine, id)
             || self.is_at_replay_limit(engine, id)
         {
             return;
@@ -35,11 +36,15 @@ impl PubSubSessionHandler {
         let SubscriberPhase::Replay(replay) = &mut session.phase else { return };
         let (_, request) = replay.reading.insert((reservation, Arc::new(())));
         let request = Some(Arc::downgrade(request));
+        if let Some(from) = session.notices.erasures_from.filter(|from| *from < replay.until) {
+            return self.request_erasures(id, stream, from..replay.until, max_bytes);
+        }
         // Compressing a replay page costs several times as much as reading it. So if the replay is far behind or the
         // reader threads are busy, compress only when the subscriber's network link is the bottleneck.
         let has_time = replay.attached && !self.context.readers.is_busy();
         let deflates = accepts_deflate && !replay.uncompressed && (has_time || !replay.peer_is_waiting);
         let (from, until) = (replay.next, replay.page_until.take().map_or(replay.until, |end| end.min(replay.until)));
+        let until = session.notices.pending_replay_end().filter(|end| *end > from).map_or(until, |end| end.min(until));
         if session.snapshot_position().is_some() {
             return self.request_snapshot_page(session, id, max_bytes, deflates);
         }
@@ -124,6 +129,9 @@ impl PubSubSessionHandler {
                 }
                 let pages_left = (replay.until - valid_to) / (valid_to - replay.next).max(1);
                 let is_long = pages_left.saturating_mul(frames.len() as i64) > LONG_REPLAY_BYTES;
+                if !frames.is_empty() {
+                    session.replayed_row_bytes = Some(frames.len() as f64 / (valid_to - replay.next).max(1) as f64);
+                }
                 replay.next = valid_to;
                 let over = replay.next >= replay.until;
                 if !over {
@@ -144,6 +152,9 @@ impl PubSubSessionHandler {
 
     /// Handles a replay that has reached its end offset: switches to the live feed, or extends the replay.
     fn on_replay_end(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
+        if !self.mark_replay_end(engine, id) {
+            return;
+        }
         self.flush_conflated_for(engine, id);
         let is_late = engine.lags_too_far_for_deflate(id);
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };

@@ -6,6 +6,7 @@
 
 pub(crate) mod blocking;
 pub(crate) mod body;
+mod cursors;
 pub(crate) mod error;
 pub(crate) mod followers;
 pub(crate) mod limits;

@@ -6,7 +6,9 @@ use std::cmp::Reverse;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
-use streamcast_session::{ConnectionSummary, GlobalConnectionId};
+use streamcast_journal::{Command, JournalAccess as _};
+use streamcast_session::{ConnectionRole, ConnectionSummary, GlobalConnectionId};
+use streamcast_sys::CursorName;
 
 use super::error::{RejectedOperation, not_found};
 use crate::{ServiceError, StreamService};
@@ -44,24 +46,54 @@ impl From<ConnectionSummary> for ListedConnection {
 }
 
 impl StreamService {
-    /// Lists the WebSocket connections and event streams of one or all streams.
+    /// Describes the named cursors of one or all streams, each with the command that deletes it.
+    fn cursors(&self, only: Option<&str>) -> Vec<(ConnectionSummary, Command)> {
+        let (table, mut found) = (self.manager.table(), Vec::new());
+        for served in table.served().filter(|it| only.is_none_or(|only| only == it.name)) {
+            let Some(stream) = served.journal_id else { continue };
+            for (CursorName { owner, name }, offset, lag) in served.shared.cursor_lags() {
+                let principal = Some(owner.clone()).filter(|owner| !owner.is_empty());
+                let at = principal.as_ref().map_or_else(String::new, |principal| format!("@{principal}"));
+                let summary = ConnectionSummary {
+                    id: format!("{}/{name}{at}", served.name),
+                    address: None,
+                    principal,
+                    role: ConnectionRole::Cursor,
+                    stream: served.name.clone(),
+                    filter: None,
+                    offset: Some(offset),
+                    lag: Some(lag),
+                };
+                found.push((summary, Command::SetCursor { stream, owner, name, offset: None }));
+            }
+        }
+        found
+    }
+
+    /// Lists the WebSocket connections, event streams and named cursors of one or all streams.
     pub(super) fn connections(&self, stream: Option<&str>) -> Result<ConnectionList, ServiceError> {
         if let Some(name) = stream.filter(|name| self.manager.find(name).is_none()) {
             self.manager.record(name)?.ok_or_else(|| not_found(name))?;
         }
         let (mut found, websockets) = self.manager.websocket_connections(stream, MAX_LISTED_CONNECTIONS)?;
         let (mut followers, event_streams) = self.followers.list(stream, MAX_LISTED_CONNECTIONS);
+        let cursors = self.cursors(stream);
+        let total = websockets + event_streams + cursors.len();
         found.append(&mut followers);
+        found.extend(cursors.into_iter().map(|(summary, _)| summary));
         found.sort_by_key(|connection| Reverse(connection.lag));
         let connections = found.into_iter().take(MAX_LISTED_CONNECTIONS).map(ListedConnection::from).collect();
-        Ok(ConnectionList { connections, total: websockets + event_streams })
+        Ok(ConnectionList { connections, total })
     }
 
-    /// Closes a connection. The audit line of the operation, which follows this one, names the operator.
+    /// Closes a connection, or deletes a named cursor. The audit line of the operation, which follows this one, names the operator.
     pub(super) fn disconnect(&self, id: String) -> Result<ListedConnection, ServiceError> {
         let closed = match GlobalConnectionId::parse(&id) {
             Some(id) => self.manager.close_websocket(id)?,
-            None => self.followers.close(&id),
+            None => match self.cursors(None).into_iter().find(|(cursor, _)| cursor.id == id) {
+                Some((cursor, deletion)) => self.manager.journal().apply(deletion).map(|_| Some(cursor))?,
+                None => self.followers.close(&id),
+            },
         };
         let closed = closed.ok_or(RejectedOperation::ConnectionNotFound(id))?;
         tracing::info!(

@@ -5,7 +5,12 @@ use streamcast_proto::{OPCODE_TEXT, push_frame};
 use super::*;
 
 fn conn() -> Connection<()> {
-    Connection::new(std::os::unix::net::UnixStream::pair().unwrap().0.into(), 1, 0, &ConnectionBufferBudget::default())
+    Connection::new(
+        OwnedFd::from(std::os::unix::net::UnixStream::pair().unwrap().0),
+        1,
+        0,
+        &ConnectionBufferBudget::default(),
+    )
 }
 
 fn queued(conn: &Connection<()>) -> Vec<u8> {

@@ -24,6 +24,8 @@ pub(super) struct StdoutRowBatch {
     /// Stream position of the batch's last row, to save in the cursor file; `None` if there is no cursor file or the
     /// stream has no offsets.
     pub position: Option<SavedConsumerOffset>,
+    /// Receives a message once the bytes are written and, in a file, synced.
+    pub written: Option<oneshot::Sender<()>>,
 }
 
 /// Reason that the output thread of `subscribe` stopped early.
@@ -75,6 +77,11 @@ impl StdoutWriterThreadHandle {
                         }
                     }
                     write(&mut target, &lines, cursor.as_ref())?;
+                    if let Some(written) = lines.written {
+                        target.sync().map_err(StdoutWriterError::Write)?;
+                        // The command may have stopped waiting.
+                        let _ = written.send(());
+                    }
                 }
                 Ok(())
             };
@@ -260,6 +267,7 @@ mod tests {
         let mut target =
             UnbufferedStdout::new(File::options().append(true).open(&path).expect("opened")).expect("a file");
         let lines = |text: &str| StdoutRowBatch {
+            written: None,
             bytes: text.as_bytes().to_vec(),
             position: Some(SavedConsumerOffset { offset: 1, stream_id: None }),
         };

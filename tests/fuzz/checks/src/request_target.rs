@@ -1,9 +1,13 @@
-//! Checks for the parser of request targets.
+//! Checks for the parsers of request targets and of the requests on a multiplexed connection.
 
-use streamcast_proto::{MAX_PUBLISHER_ID_BYTES, OffsetQueryParam, parse_target};
+use streamcast_proto::{
+    CompiledFilter, MAX_PUBLISHER_ID_BYTES, MultiplexOperation, MultiplexRequest, OffsetQueryParam, ParsedRowFilter,
+    parse_target,
+};
 
 /// Checks that an accepted target respects the limits in docs/reference/protocol.md, "URLs and parameters".
 pub fn check_request_target(raw: &[u8]) {
+    check_multiplex_request(raw);
     match parse_target(raw) {
         Ok(target) => {
             assert!(!target.name.starts_with('/'));
@@ -22,5 +26,17 @@ pub fn check_request_target(raw: &[u8]) {
         }
         // The Python client takes the word "publisher" to mean that exactly-once is unsupported.
         Err(error) => assert!(!error.detail.contains("publisher")),
+    }
+}
+
+/// Checks that a request cannot publish, and that an accepted change of keys gives a valid filter.
+fn check_multiplex_request(raw: &[u8]) {
+    match MultiplexRequest::parse(raw).map(|request| request.operation) {
+        Ok(MultiplexOperation::Subscribe(request)) => assert!(!request.target().is_ok_and(|target| target.publish)),
+        Ok(MultiplexOperation::Change(change)) => {
+            let changed = change.apply(Some(r#"{"a":[1,"b",null]}"#), |filter| CompiledFilter::compile(filter, None));
+            assert!(changed.iter().all(|changed| ParsedRowFilter::parse(&changed.filter).is_ok()));
+        }
+        Ok(MultiplexOperation::Unsubscribe) | Err(_) => {}
     }
 }

@@ -114,7 +114,7 @@ impl<'a> AccessLogDropGuard<'a> {
         let (operation, resource) = match route {
             "websocket" => {
                 let (stream, publish) = target_access(head.target);
-                (if publish { "publish" } else { "subscribe" }, stream)
+                (if publish { "publish" } else { "subscribe" }, stream.unwrap_or_else(|| "/".to_owned()))
             }
             "batches" if request.method() == Method::POST => ("publish", path.to_owned()),
             "batches" | "iceberg" => ("read", path.to_owned()),

@@ -191,7 +191,7 @@ impl AuthenticatedHttpCaller {
             .revalidate(&WebSocketAuthorization {
                 principal: self.principal.clone(),
                 action,
-                stream: stream.to_owned(),
+                stream: Some(stream.to_owned()),
             })
             .is_some()
     }

@@ -50,9 +50,7 @@ pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> Handler
     rates.admit_body(body.1.len())?;
     let content_type = request.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let ((permit, body), format) = match content_type.and_then(ResponseFormat::from_media_range) {
-        Some((ResponseFormat::Arrow, _)) => {
-            (request.service.arrow_to_ndjson(&stream, body).await?, InsertBodyFormat::Ndjson)
-        }
+        Some((ResponseFormat::Arrow, _)) => request.service.arrow_to_json(&stream, body).await?,
         _ => (body, InsertBodyFormat::Json),
     };
     recheck.check(&stream.served.name)?;

@@ -45,6 +45,12 @@ error_responses! {
     GetRetentionErrors: STREAM_ERRORS;
     /// Error responses of setting a stream's retention.
     SetRetentionErrors: STREAM_ERRORS, BODY_ERRORS, &[(409, "history_is_guarded")];
+    /// Error responses of listing named cursors.
+    ListCursorsErrors: STREAM_ERRORS;
+    /// Error responses of storing a named cursor.
+    SetCursorErrors: STREAM_ERRORS, BODY_ERRORS, &[(409, "too_many_cursors")];
+    /// Error responses of deleting a named cursor.
+    DeleteCursorErrors: STREAM_ERRORS;
     /// Error responses of reading the forming rows of a view.
     FormingErrors: STREAM_ERRORS, &[(400, "invalid_where"), (409, "no_windows"), (429, "too_many_requests"), QUOTA_ERROR];
     /// Error responses of listing streams.

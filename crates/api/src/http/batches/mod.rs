@@ -2,6 +2,7 @@
 
 pub(crate) mod chunked;
 mod chunks;
+pub(crate) mod cursors;
 pub(crate) mod entries;
 pub(crate) mod erasures;
 pub(crate) mod error_responses;

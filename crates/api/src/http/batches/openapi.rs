@@ -23,6 +23,9 @@ use super::routes;
         routes::erasures,
         super::retention::show,
         super::retention::set,
+        super::cursors::list,
+        super::cursors::set,
+        super::cursors::delete,
         super::views::forming
     ),
     components(schemas(super::response::BatchError))

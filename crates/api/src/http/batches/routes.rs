@@ -40,6 +40,7 @@ pub(crate) fn router<S: Clone + Send + Sync + 'static>(service: Arc<StreamServic
             post(insert).get(read).fallback(|| async { method_not_allowed("GET, HEAD, POST") }),
         )
         .merge(super::retention::router())
+        .merge(super::cursors::router())
         .merge(super::views::router())
         .with_state(service)
 }

@@ -49,7 +49,11 @@ pub(crate) fn respond<B>(
     let target = request.uri().path_and_query().map_or_else(|| "/".to_owned(), ToString::to_string);
     let (stream, publish) = target_access(target.as_bytes());
     let action = if publish { AuthAction::DataPublish } else { AuthAction::DataRead };
-    if let Err(denied) = caller.require(action, AuthResource::Stream(&stream)) {
+    let allowed = match &stream {
+        Some(stream) => caller.require(action, AuthResource::Stream(stream)),
+        None => caller.require_any(action),
+    };
+    if let Err(denied) = allowed {
         return denied;
     }
     let accept = match validate_handshake(request.method(), request.version(), request.headers()) {
@@ -67,7 +71,7 @@ pub(crate) fn respond<B>(
         }
     };
     let offers = request.headers().get_all(SEC_WEBSOCKET_EXTENSIONS).into_iter().map(HeaderValue::as_bytes);
-    let extension = if settings.compression && !publish { negotiate_deflate(offers) } else { None };
+    let extension = if settings.compression && !publish && stream.is_some() { negotiate_deflate(offers) } else { None };
     let head = settings::HttpUpgradeRequest {
         target: String::from_utf8_lossy(&without_ticket(target.as_bytes())).into_owned(),
         grant: WebSocketAuthorization { principal: caller.principal().clone(), action, stream },
@@ -90,16 +94,17 @@ pub(crate) fn respond<B>(
         hand_off.await;
         drop(handshake);
     });
-    let mut response = switching_protocols(accept, subprotocol(request.headers()));
+    let mut response = switching_protocols(accept, subprotocol(&request));
     if let Some(extension) = extension {
         response.headers_mut().insert(SEC_WEBSOCKET_EXTENSIONS, HeaderValue::from_static(extension));
     }
     response
 }
 
-fn subprotocol(headers: &HeaderMap) -> Option<HeaderValue> {
-    let offers = headers.get_all(SEC_WEBSOCKET_PROTOCOL).into_iter().map(HeaderValue::as_bytes);
-    HeaderValue::from_str(select_subprotocol(offers)?).ok()
+fn subprotocol<B>(request: &Request<B>) -> Option<HeaderValue> {
+    let target = request.uri().path_and_query().map_or("/", |target| target.as_str());
+    let offers = request.headers().get_all(SEC_WEBSOCKET_PROTOCOL).into_iter().map(HeaderValue::as_bytes);
+    HeaderValue::from_str(select_subprotocol(offers, target.as_bytes())?).ok()
 }
 
 fn switching_protocols(accept: HeaderValue, subprotocol: Option<HeaderValue>) -> Response<Body> {
@@ -128,7 +133,7 @@ impl WebSocketUpgradeRejection {
         let upgrade = request.extensions().get::<OnUpgrade>().filter(|_| is_websocket_upgrade(request))?.clone();
         let accept = validate_handshake(request.method(), request.version(), request.headers()).ok()?;
         let handshake = request.extensions().get::<PendingHandshake>().cloned();
-        Some(Self { accept, subprotocol: subprotocol(request.headers()), upgrade, handshake })
+        Some(Self { accept, subprotocol: subprotocol(request), upgrade, handshake })
     }
 
     /// Returns the 101 response, and spawns a task that sends the close frame after it.

@@ -80,9 +80,12 @@ fn required_access(label: &str, method: &Method, path: &str, target: &[u8]) -> (
     let is_read = matches!(*method, Method::GET | Method::HEAD);
     match label {
         "websocket" => match target_access(target) {
-            (stream, true) => (&[AuthAction::DataPublish], Some(stream)),
-            (stream, false) => (&[AuthAction::DataRead], Some(stream)),
+            // A relay serves a multiplexed connection itself, and checks each subscription.
+            (None, _) => (&[], None),
+            (stream, true) => (&[AuthAction::DataPublish], stream),
+            (stream, false) => (&[AuthAction::DataRead], stream),
         },
+        "batches" if path.split('/').nth(4) == Some("cursors") => (&[AuthAction::DataRead], named_stream(path)),
         "batches" | "iceberg" if is_read => {
             (&[AuthAction::DataRead], named_stream(path).filter(|_| label == "batches"))
         }

@@ -254,6 +254,13 @@ impl MetricFamilies {
         );
         self.tables(&each);
         self.views(&each);
+        let cursors = streams.iter().flat_map(|stream| {
+            stream.cursor_lags().into_iter().map(|(cursor, _, lag)| {
+                gauge(&[("cursor", &cursor.name), ("principal", &cursor.owner), ("stream", &stream.name)], lag as f64)
+            })
+        });
+        let help = "Offsets of the stream after the named cursor, whether or not its consumer is connected.";
+        self.add(MetricType::GAUGE, "streamcast_cursor_lag_rows", help, cursors.collect());
         let sent = each(&|labels, stream| stream.last_row_us().map(|ts_us| gauge(labels, ts_us as f64 / 1e6)));
         let help = "Time of the stream's last row, in seconds since the Unix epoch.";
         self.add(MetricType::GAUGE, "streamcast_stream_last_send_timestamp_seconds", help, sent);

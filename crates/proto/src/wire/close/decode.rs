@@ -31,6 +31,13 @@ pub enum DecodedCloseReason {
     #[error("the broker rejected the request: {0}")]
     #[diagnostic(code(request_rejected))]
     BadRequest(String),
+    /// 4403: the client of a multiplexed connection may not read the stream.
+    #[error("access to the stream is denied")]
+    #[diagnostic(
+        code(subscription_forbidden),
+        help("Grant `data.read` on this stream to the principal in the broker's policy.")
+    )]
+    AccessDenied,
     /// 4404: the stream does not exist or is stopped. Holds the names of the served streams, if the broker listed them.
     #[error("no such stream{}", served_streams_suffix(.0))]
     #[diagnostic(code(no_such_stream), help("Check the stream name in the URL, and that the stream is not stopped."))]
@@ -163,6 +170,7 @@ impl ReceivedCloseFrame {
             code::BAD_REQUEST => {
                 DecodedCloseReason::BadRequest(text("detail").unwrap_or_else(|| "no detail given".to_owned()))
             }
+            code::ACCESS_DENIED => DecodedCloseReason::AccessDenied,
             code::NO_SUCH_STREAM => DecodedCloseReason::NoSuchStream(served_streams(&fields)),
             code::SUPERSEDED if text("error").as_deref() == Some("publisher_owned") => {
                 DecodedCloseReason::PublisherOwned
@@ -205,6 +213,7 @@ impl ReceivedCloseFrame {
                 *code == code::CREDENTIALS_EXPIRED || (*code < 4000 && *code != code::FORBIDDEN)
             }
             DecodedCloseReason::BadRequest(_)
+            | DecodedCloseReason::AccessDenied
             | DecodedCloseReason::NoSuchStream(_)
             | DecodedCloseReason::Superseded
             | DecodedCloseReason::PublisherOwned

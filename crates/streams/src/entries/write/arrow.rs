@@ -1,4 +1,4 @@
-//! Converts the Arrow IPC body of an insert to newline-delimited JSON.
+//! Converts the Arrow IPC body of an insert to JSON.
 
 use std::sync::Arc;
 
@@ -7,6 +7,7 @@ use streamcast_columnar::PublishedArrowRows;
 use streamcast_proto::{PublishFrameError, truncate_detail};
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::insert::InsertBodyFormat;
 use crate::ErrorKind;
 use crate::entries::error::RequestError;
 use crate::entries::limits::{MAX_BODY_BYTES, MAX_ENTRIES, MAX_ENTRY_BYTES};
@@ -14,17 +15,17 @@ use crate::entries::memory_budget::shrink_to;
 use crate::entries::service::{DurableStream, StreamService};
 
 impl StreamService {
-    /// Returns the rows of the IPC stream `body` as JSON lines, with their memory reservation. The size limits of a
-    /// JSON insert apply to them.
+    /// Returns the rows of the IPC stream `body` as the body of an insert, with its memory reservation. That is JSON
+    /// lines, unless the stream has an idempotency key. The size limits of a JSON insert apply.
     ///
     /// # Errors
     /// `Invalid` for an invalid stream, `Unprocessable` if its columns or values do not fit, `TooLarge` above a limit,
     /// `Busy` without memory.
-    pub async fn arrow_to_ndjson(
+    pub async fn arrow_to_json(
         &self,
         stream: &Arc<DurableStream>,
         (permit, body): (Option<OwnedSemaphorePermit>, Bytes),
-    ) -> Result<(Option<OwnedSemaphorePermit>, Bytes), RequestError> {
+    ) -> Result<((Option<OwnedSemaphorePermit>, Bytes), InsertBodyFormat), RequestError> {
         let format = stream.arrow_format(None)?;
         // A small body can expand, so the largest result is reserved. Holding two reservations could deadlock.
         drop(permit);
@@ -48,9 +49,11 @@ impl StreamService {
                      per entry"
                 )));
             }
-            Ok(rows.ndjson)
+            let Some(key) = &rows.idempotency_key else { return Ok((rows.ndjson, InsertBodyFormat::Ndjson)) };
+            let start = format!(r#"{{"idempotencyKey":{},"returnEntryIds":false,"entries":"#, serde_json::json!(key));
+            Ok(([start.as_bytes(), &rows.to_publish_frame(), b"}"].concat(), InsertBodyFormat::Json))
         };
-        let ndjson = self.run_blocking(convert).await?;
-        Ok((shrink_to(permit, ndjson.len()), ndjson.into()))
+        let (body, format) = self.run_blocking(convert).await?;
+        Ok(((shrink_to(permit, body.len()), body.into()), format))
     }
 }
