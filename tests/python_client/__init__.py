@@ -1,0 +1,1 @@
+"""The Python client, and through it multiplexed subscriptions, changes of keys, named cursors and merged replays."""
