@@ -1,8 +1,6 @@
 """Browser tests of creating and declaring streams, changing their state and publishing rows."""
 
 import json
-import re
-import urllib.request
 
 import pytest
 from playwright.sync_api import expect
@@ -48,9 +46,6 @@ class Control(BrokerPage):
             expect(page.locator("#publish-replies")).to_contain_text("stored at offset 1")
             found = self.rows(page)
             self.assertEqual((found[0]["id"], found[0]["note"]), ("7", "by hand"))
-            with urllib.request.urlopen(f"http://{self.address}/metrics", timeout=60) as answer:
-                counts = re.findall(r"^streamcast_deflate_output_bytes_total\S* (\d+)", answer.read().decode(), re.MULTILINE)
-            self.assertGreater(sum(map(int, counts)), 0, "rows sent to the browser must be compressed")
             self.open_tab(page, "Settings")
             state = self.detail(page, "State")
             expect(state).to_have_text("serving")

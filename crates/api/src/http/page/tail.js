@@ -140,6 +140,9 @@ function earliestReplayableOffset(reason, end) {
   return Math.max(reason.offset + reason.behind - reason.max_replay, end === null ? 0 : end - Math.floor(reason.max_replay / 2));
 }
 
+/** The default of `max_replay`, for a stream that the metric samples omit. */
+const DEFAULT_MAX_REPLAY = 100_000;
+
 class TailPanel {
   constructor(endOffsetOf, onRow) {
     Object.assign(this, { endOffsetOf, onRow, name: null, rows: [], received: 0, paused: false, timer: 0, subscription: null, rateSamples: [] });
@@ -168,7 +171,7 @@ class TailPanel {
     if (this.name === null) return;
     this.subscription?.close();
     this.subscription = null;
-    Object.assign(this, { rows: [], received: 0, greeting: null, note: "", rateSamples: [], replayRetries: 0 });
+    Object.assign(this, { rows: [], received: 0, greeting: null, note: "", rateSamples: [], replayRetries: 0, limitedOffset: null });
     this.pause(false);
     this.from = byId("tail-from").value;
     byId("tail-since-field").hidden = byId("tail-until-field").hidden = this.from !== "since";
@@ -221,7 +224,22 @@ class TailPanel {
     return { earliest: { offset: 0 }, recent: { last: RECENT_ROWS } }[this.from] ?? {};
   }
 
+  /**
+   * The broker does not apply `max_replay` on the shared WebSocket. If a replay is longer, this subscribes from a later offset and
+   * returns true. A range by event time is exempt, because its offsets do not show its length.
+   */
+  limitReplay({ replay, since }) {
+    const { max_replay: limit = DEFAULT_MAX_REPLAY } = samples.latest?.byName.get(this.name) ?? {};
+    if (!replay || since !== undefined || limit === null || replay[1] - replay[0] <= limit || replay[0] === this.limitedOffset) return false;
+    this.limitedOffset = replay[1] - limit;
+    this.note = `, from offset ${formatCount(this.limitedOffset)} (limited by max_replay)`;
+    this.subscription.close();
+    this.subscribe({ offset: this.limitedOffset });
+    return true;
+  }
+
   onGreetingFrame(greeting) {
+    if (this.limitReplay(greeting)) return;
     if (this.greeting && streamcast.stringifyJson(this.greeting.schema) !== streamcast.stringifyJson(greeting.schema)) {
       // The schema was migrated: offsets continue, but the buffered rows have the old columns.
       this.rows = [];
