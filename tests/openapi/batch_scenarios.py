@@ -131,7 +131,8 @@ async def views() -> None:
 
 async def named_cursors() -> None:
     async with RecordingBroker() as broker:
-        await broker.wants(400, "invalid_request", "PUT", f"{S}/t/cursors/c", {"offset": 2})
+        for body, status, code in (b"{", 400, "invalid_json"), (b'{"offset":2}', 400, "invalid_request"), (b" " * 5_000, 413, "request_too_large"):
+            await broker.wants(status, code, "PUT", f"{S}/t/cursors/c", raw=body)
         for hundred in range(10):
             await asyncio.gather(*(broker.wants(200, None, "PUT", f"{S}/t/cursors/c{hundred}.{n}", {"offset": 1}) for n in range(100)))
         await broker.wants(409, "too_many_cursors", "PUT", f"{S}/t/cursors/c", {"offset": 1})

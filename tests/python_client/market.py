@@ -1,13 +1,15 @@
 """Streams and rows that the tests share."""
 
+import contextlib
 import itertools
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 
 import pytest
-from streamcast_uring import Client
+from streamcast_uring import Client, ConflictError, UnavailableError
 
 from sql.sql_broker import SqlBroker
+from views.view_api import poll
 
 START = datetime(2025, 3, 4, 9, 30, tzinfo=UTC)
 COLUMNS = {
@@ -27,6 +29,16 @@ def tick(number, symbol="A", second=None):
 def create(client, *names):
     for name in names:
         client.create_stream(name, SCHEMA, key="symbol", time="time")
+
+
+def recreate(client, name):
+    def is_created():
+        with contextlib.suppress(ConflictError, UnavailableError):
+            create(client, name)
+            return True
+
+    client.delete_stream(name)
+    poll(is_created, bool)
 
 
 def take(rows, count):

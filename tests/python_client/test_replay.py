@@ -4,8 +4,10 @@ import random
 import time
 
 import polars
+import pytest
+from streamcast_uring import InvalidRequestError
 
-from python_client.market import sizes, take, tick
+from python_client.market import recreate, sizes, take, tick
 from support.settings import seed
 
 
@@ -53,3 +55,35 @@ def test_a_strategy_that_changes_keys_gives_the_same_result_live_and_replayed(cl
     with client.subscribe(["trades", "quotes"], where={"symbol": ["A"]}) as rows:
         live = strategy(rows, lambda: [client.publish(*step) for step in next(steps)])
     assert live == strategy(client.replay(["trades", "quotes"], where={"symbol": ["A"]})) == [1, 3, 4]
+
+
+def test_a_resumed_replay_includes_the_replacement_of_an_amended_row(client, broker):
+    client.publish("trades", map(tick, range(4)))
+    with client.replay("trades", where={"symbol": ["A"]}) as rows:
+        assert sizes(rows, 1) == [0]
+        replacement = {"time": tick(2)["time"].isoformat(), "symbol": "A", "price": "1.00", "size": 20}
+        assert broker.call("POST", "/v1/streams/trades/erasures", {"where": {"size": 2}, "replacements": [replacement]}).status < 300
+        rows.add({"symbol": "B"})
+        assert sizes(rows, 5) == [1, 20, 3]
+
+
+@pytest.mark.parametrize("name", ["quotes", "copy"])
+def test_a_replay_fails_if_its_stream_is_recreated_or_rebuilt(client, name):
+    client.create_view("copy", "SELECT * FROM trades")
+    for stream in "trades", "quotes":
+        client.publish(stream, map(tick, range(4)))
+    take(client.subscribe(name, offset=0), 4)
+    with client.replay(name, where={"symbol": ["A"]}) as rows:
+        assert sizes(rows, 1) == [0]
+        recreate(client, name) if name == "quotes" else client.admin("rebuild", stream=name)
+        with pytest.raises(InvalidRequestError, match="recreated or rebuilt"):
+            rows.add({"symbol": "B"})
+        with pytest.raises(InvalidRequestError, match="recreated or rebuilt"):
+            next(rows)
+
+
+def test_a_replay_of_running_totals_has_every_update(client):
+    client.create_view("volume", "SELECT symbol, sum(size) AS size FROM trades GROUP BY 1")
+    with client.subscribe("volume") as rows:
+        live = [client.publish("trades", tick(number)) and next(rows)["size"] for number in (1, 2, 3)]
+    assert sizes(client.replay("volume"), 4) == live == [1, 3, 6]

@@ -8,7 +8,7 @@ import threading
 import pytest
 from streamcast_uring import AsyncClient, InvalidRequestError, NotFoundError
 
-from python_client.market import create, sizes, take, tick
+from python_client.market import create, recreate, sizes, take, tick
 from views.view_api import poll
 
 
@@ -114,3 +114,43 @@ def test_a_cancelled_asyncio_wait_loses_no_row(client, broker):
             assert (await anext(rows)).data == tick(1)
 
     asyncio.run(main())
+
+
+def test_a_pattern_with_a_cursor_reads_streams_created_while_it_was_closed(client):
+    client.subscribe("bars.*", cursor="c").close()
+    create(client, "bars.a")
+    client.publish("bars.a", tick(1))
+    assert sizes(client.subscribe("bars.*", cursor="c"), 1) == [1]
+
+
+def test_a_pattern_applies_earlier_changes_to_a_new_stream(client):
+    with client.subscribe("bars.*", where={"symbol": ["A"]}) as rows:
+        rows.add({"symbol": "B"})
+        rows.remove({"symbol": "A"})
+        create(client, "bars.a")
+        client.publish("bars.a", [tick(1, "A"), tick(2, "B")])
+        assert sizes(rows, 1) == [2]
+
+
+def test_a_cursor_does_not_pass_to_a_recreated_stream(client):
+    client.publish("trades", map(tick, range(3)))
+    with client.subscribe("trades", offset=0, cursor="c", auto_commit=False) as rows:
+        take(rows, 3)
+        recreate(client, "trades")
+        client.publish("trades", map(tick, range(5)))
+        rows.commit()
+    assert client.cursors("trades") == []
+
+
+def test_a_pattern_follows_a_recreated_stream(client):
+    with client.subscribe(["trades", "tr*"], offset=0) as rows:
+        client.publish("trades", tick(1))
+        assert sizes(rows, 1) == [1]
+        recreate(client, "trades")
+        client.publish("trades", [tick(2), tick(3)])
+        assert sizes(rows, 2) == [2, 3]
+
+
+def test_a_subscription_that_ends_stores_its_cursor(client):
+    client.publish("trades", [tick(1), tick(2)])
+    assert [sizes(client.subscribe("trades", offset=0, until="now", cursor="c"), 3) for _ in range(2)] == [[1, 2], []]

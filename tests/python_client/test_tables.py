@@ -29,7 +29,8 @@ def test_every_kind_of_input_reads_back_exactly(client):
 
 
 def test_nanoseconds_and_large_integers_stay_exact(client):
-    client.create_stream("exact", {"properties": {"at": {"type": "integer", "format": "epoch-ns"}, "id": {"type": ["integer", "null"]}}})
+    columns = {"at": {"type": "integer", "format": "epoch-ns"}, "id": {"type": ["integer", "null"]}}
+    client.create_stream("exact", {"properties": columns, "required": ["at"]})
     at, large = pandas.Timestamp("2025-03-04T09:30:00.123456789Z"), 2**62 + 1
     client.publish("exact", [{"at": at, "id": large}])
     client.publish("exact", pandas.DataFrame({"at": [at], "id": pandas.array([None], "Int64")}))
@@ -102,3 +103,10 @@ def test_errors_have_types(client, broker):
     broker.kill()
     with pytest.raises(UnavailableError):
         Client(f"ws://127.0.0.1:{broker.port}", connect_timeout=0).subscribe("trades")
+
+
+def test_ctrl_c_leaves_a_publisher_whose_broker_is_down(client, broker):
+    with pytest.raises(KeyboardInterrupt), client.publisher("trades") as publisher:
+        broker.kill()
+        publisher.submit(TICKS[0])
+        raise KeyboardInterrupt

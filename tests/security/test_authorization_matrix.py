@@ -58,7 +58,8 @@ class ApiCall(NamedTuple):
 
     @property
     def changes(self) -> bool:
-        return self.method not in ("GET", "SUBSCRIBE") and self not in (TICKET, QUERY)
+        # A cursor is visible only to its owner.
+        return self.method not in ("GET", "SUBSCRIBE") and self not in (TICKET, QUERY) and "/cursors/" not in self.path
 
     def is_for(self, who: Principal) -> bool:
         if self == TICKET:

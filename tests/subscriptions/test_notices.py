@@ -17,8 +17,9 @@ class Notices(AsyncTestCase):
             await broker.publish("r", rows(1, 2))
             offered = ["streamcast.control.2", "streamcast.control.1"]
             async with connect(broker.uri("r", "?offset=1"), subprotocols=offered, proxy=None) as socket:
+                (greeting,) = await receive(socket, 1)
                 await broker.publish("r", row(3))
-                greeting, first, second, end, live = await receive(socket, 5)
+                first, second, end, live = await receive(socket, 4)
                 self.assertEqual((socket.subprotocol, greeting["control"]), (offered[1], ["replay_end"]))
                 self.assertEqual((first[0], second[0], end, live[0]), (1, 2, {"control": "replay_end", "end_offset": 3}, 3))
             async with connect(broker.uri("r"), subprotocols=offered[:1], proxy=None) as socket:

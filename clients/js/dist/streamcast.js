@@ -81,9 +81,9 @@ function closeError(code, text) {
 // src/cursor.ts
 var SAVE_INTERVAL_MS = 1e3;
 var REQUEST_TIMEOUT_MS = 1e4;
-async function requestCursors(api, method, stream, name, offset) {
+async function requestCursors(api, method, stream, name, position) {
   const path = `v1/streams/${encodeURIComponent(stream)}/cursors${name === void 0 ? "" : `/${encodeURIComponent(name)}`}`;
-  const body = offset === void 0 ? void 0 : JSON.stringify({ offset });
+  const body = position && JSON.stringify(position);
   return (await api.json(method, path, AbortSignal.timeout(REQUEST_TIMEOUT_MS), body)).cursors;
 }
 var CursorWriter = class {
@@ -100,6 +100,8 @@ var CursorWriter = class {
   #saving = Promise.resolve();
   #timer;
   #isStopped = false;
+  /** The id of the stream whose rows the consumer has read. */
+  streamId;
   /** `onError` gets the failures in the background that cannot be retried. */
   constructor(api, stream, name, isAutomatic, onError) {
     this.#api = api;
@@ -158,7 +160,11 @@ var CursorWriter = class {
   #save() {
     const put = async () => {
       const offset = this.#committed;
-      if (offset !== this.#stored) await requestCursors(this.#api, "PUT", this.#stream, this.#name, offset);
+      try {
+        if (offset !== this.#stored) await requestCursors(this.#api, "PUT", this.#stream, this.#name, { offset, streamId: this.streamId });
+      } catch (error) {
+        if (!(error instanceof RequestError && (error.status === 404 || error.status === 410))) throw error;
+      }
       this.#stored = offset;
     };
     return this.#saving = this.#saving.then(put, put);
@@ -786,7 +792,8 @@ var StreamReader = class {
     this.where = where;
     this.#columns = columns;
     this.#context = context;
-    if (context.match === "later" && context.options.since === void 0) this.#nextOffset = 0;
+    const { offset, since, last, snapshot } = context.options, hasStart = [offset, since, last, snapshot].some((start) => start !== void 0);
+    if (context.match === "later" && since === void 0 || context.match && context.cursor && !hasStart) this.#nextOffset = 0;
     this.#link = context.open({
       query: () => this.#query(),
       greeting: (greeting) => this.#onGreeting(greeting),
@@ -876,6 +883,7 @@ var StreamReader = class {
   #onGreeting(greeting) {
     const { snapshot, replay: replay2, end_offset } = this.#greeting = greeting;
     this.#stream = greeting.stream;
+    if (this.#context.cursor) this.#context.cursor.streamId ??= greeting.stream_id;
     this.#state = "reading";
     this.#snapshot = snapshot?.rows ? { messages: [], rows: snapshot.rows, endOffset: snapshot.end_offset } : void 0;
     if (!this.#snapshot) {
@@ -1190,7 +1198,7 @@ var Feed = class {
   }
   /** Creates or moves a named cursor. `offset` is that of the next row to read. */
   async setCursor(stream, name, offset) {
-    await requestCursors(this.#api, "PUT", stream, name, offset);
+    await requestCursors(this.#api, "PUT", stream, name, { offset });
   }
   async deleteCursor(stream, name) {
     await requestCursors(this.#api, "DELETE", stream, name);

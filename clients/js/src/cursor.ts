@@ -14,10 +14,16 @@ export interface NamedCursor {
   lag: number;
 }
 
+/** With `streamId`, the broker refuses the position if the stream was recreated. */
+interface CursorPosition {
+  offset: number;
+  streamId?: string | null | undefined;
+}
+
 /** Requests the list of a stream's cursors, or with `name`, one of them. */
-export async function requestCursors(api: HttpApi, method: string, stream: string, name?: string, offset?: number): Promise<NamedCursor[]> {
+export async function requestCursors(api: HttpApi, method: string, stream: string, name?: string, position?: CursorPosition): Promise<NamedCursor[]> {
   const path = `v1/streams/${encodeURIComponent(stream)}/cursors${name === undefined ? "" : `/${encodeURIComponent(name)}`}`;
-  const body = offset === undefined ? undefined : JSON.stringify({ offset });
+  const body = position && JSON.stringify(position);
   return (await api.json<{ cursors: NamedCursor[] }>(method, path, AbortSignal.timeout(REQUEST_TIMEOUT_MS), body)).cursors;
 }
 
@@ -36,6 +42,8 @@ export class CursorWriter {
   #saving: Promise<void> = Promise.resolve();
   #timer: ReturnType<typeof setTimeout> | undefined;
   #isStopped = false;
+  /** The id of the stream whose rows the consumer has read. */
+  streamId: string | null | undefined;
 
   /** `onError` gets the failures in the background that cannot be retried. */
   constructor(api: HttpApi, stream: string, name: string, isAutomatic: boolean, onError: (error: unknown) => void) {
@@ -103,7 +111,12 @@ export class CursorWriter {
   #save(): Promise<void> {
     const put = async () => {
       const offset = this.#committed;
-      if (offset !== this.#stored) await requestCursors(this.#api, "PUT", this.#stream, this.#name, offset);
+      try {
+        if (offset !== this.#stored) await requestCursors(this.#api, "PUT", this.#stream, this.#name, { offset, streamId: this.streamId });
+      } catch (error) {
+        // The cursor of a deleted stream is gone with it.
+        if (!(error instanceof RequestError && (error.status === 404 || error.status === 410))) throw error;
+      }
       this.#stored = offset;
     };
     return (this.#saving = this.#saving.then(put, put));

@@ -172,7 +172,7 @@ export class Feed {
 
   /** Creates or moves a named cursor. `offset` is that of the next row to read. */
   async setCursor(stream: string, name: string, offset: number): Promise<void> {
-    await requestCursors(this.#api, "PUT", stream, name, offset);
+    await requestCursors(this.#api, "PUT", stream, name, { offset });
   }
 
   async deleteCursor(stream: string, name: string): Promise<void> {

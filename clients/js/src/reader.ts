@@ -108,7 +108,9 @@ export class StreamReader<Row> {
     this.where = where;
     this.#columns = columns;
     this.#context = context;
-    if (context.match === "later" && context.options.since === undefined) this.#nextOffset = 0;
+    const { offset, since, last, snapshot } = context.options, hasStart = [offset, since, last, snapshot].some((start) => start !== undefined);
+    // With a named cursor, the stream may have been created while the consumer was down.
+    if ((context.match === "later" && since === undefined) || (context.match && context.cursor && !hasStart)) this.#nextOffset = 0;
     this.#link = context.open({
       query: () => this.#query(),
       greeting: (greeting) => this.#onGreeting(greeting),
@@ -210,6 +212,7 @@ export class StreamReader<Row> {
   #onGreeting(greeting: Greeting): void {
     const { snapshot, replay, end_offset } = (this.#greeting = greeting);
     this.#stream = greeting.stream;
+    if (this.#context.cursor) this.#context.cursor.streamId ??= greeting.stream_id;
     this.#state = "reading";
     this.#snapshot = snapshot?.rows ? { messages: [], rows: snapshot.rows, endOffset: snapshot.end_offset } : undefined;
     if (!this.#snapshot) {

@@ -367,7 +367,8 @@ async fn send_replay(
     sender: &mpsc::Sender<OutputMessage>,
 ) -> Result<(), QueryError> {
     let mut next = rows.next_chunk().await?;
-    let mut allowed_wait = started.map_or(MAX_TIMEOUT, |at| (REPLAY_WAIT_FACTOR * at.elapsed()).max(ADMISSION_WAIT));
+    let mut allowed_wait =
+        started.map_or(MAX_TIMEOUT, |at| (REPLAY_WAIT_FACTOR * at.elapsed()).max(ADMISSION_WAIT / 4));
     while let Some(chunk) = next.take() {
         let waiting_since = Instant::now();
         let Ok(permit) = timeout(allowed_wait, sender.reserve()).await else {

@@ -18,11 +18,12 @@ use crate::error::QueryError;
 /// is cancelled.
 #[async_trait]
 pub trait StreamSource: Send + Sync {
-    /// Returns the name of a stream's event-time column, if it has one.
+    /// Returns the name of a stream's event-time column, if it has one, and a text that changes when the stream is
+    /// recreated or, as a view, rebuilt.
     ///
     /// # Errors
     /// Fails if the source does not know.
-    fn event_time_column(&self, _stream: &str) -> Result<Option<String>, QueryError> {
+    async fn time_column_and_generation(&self, _stream: &str) -> Result<(Option<String>, String), QueryError> {
         Err(QueryError::Invalid("a merged replay needs a running broker".to_owned()))
     }
 

@@ -205,6 +205,9 @@ fn engine_request(request: SqlRequest, accept: &str, caller: SqlCaller) -> Resul
     };
     let as_of = as_of_time.map(|time| time.parse::<TimeBound>()).transpose().map_err(SqlError::invalid_request)?;
     let as_of_ts_us = as_of.map(|time| time.resolve(now_us()));
+    if replay.is_none() && sql.is_empty() {
+        return Err(SqlError::invalid_request("the request needs sql or replay"));
+    }
     if replay.is_some() && !(sql.is_empty() && parameters.is_empty() && as_of_offset.is_none() && !describe) {
         return Err(SqlError::invalid_request(
             "replay cannot be combined with sql, parameters, describe or asOfOffset",

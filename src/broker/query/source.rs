@@ -35,10 +35,17 @@ impl StreamSource for DataRootSource {
         self.capture(stream, self.copy_budget_bytes.load(Relaxed)).await
     }
 
-    fn event_time_column(&self, stream: &str) -> Result<Option<String>, QueryError> {
-        let served = self.manager.upgrade().and_then(|manager| manager.find(stream));
-        let served = served.ok_or_else(|| QueryError::Unavailable(format!("stream {stream:?} is not being served")))?;
-        Ok(served.event_time.as_ref().map(|column| column.name().to_owned()))
+    async fn time_column_and_generation(&self, stream: &str) -> Result<(Option<String>, String), QueryError> {
+        let (manager, name) = (self.manager.upgrade(), stream.to_owned());
+        run_blocking(move || {
+            let found = manager.and_then(|manager| Some((manager.find(&name)?, manager.record(&name).ok()??)));
+            let (served, record) =
+                found.ok_or_else(|| QueryError::Unavailable(format!("stream {name:?} is not being served")))?;
+            let (id, build) =
+                (served.stream_id.as_deref().unwrap_or_default(), record.view.map_or(0, |view| view.build));
+            Ok((served.event_time.as_ref().map(|column| column.name().to_owned()), format!("{id}/{build}")))
+        })
+        .await
     }
 
     async fn snapshot_for_schema(&self, stream: &str) -> Result<StreamSnapshot, QueryError> {

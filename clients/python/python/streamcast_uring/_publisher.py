@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Any, Self
 
 from . import _native
-from ._drive import Operation, awaitable, blocking
+from ._drive import Operation, awaitable, blocking, run, run_async
 
 
 class _Publisher:
@@ -38,6 +38,11 @@ class _Publisher:
         """Flushes, and closes the connection."""
         yield self._publisher.close()
 
+    def _exit(self, error: BaseException | None) -> Operation[None]:
+        """Closes the publisher. After Ctrl-C or a cancellation it does not wait, because the broker may be down."""
+        if error is None or isinstance(error, Exception):
+            yield from self._close()
+
 
 class Publisher(_Publisher):
     """Publishes to one stream. It reconnects, and stores each row exactly once."""
@@ -51,8 +56,8 @@ class Publisher(_Publisher):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        run(self._exit(error))
 
 
 class AsyncPublisher(_Publisher):
@@ -67,5 +72,5 @@ class AsyncPublisher(_Publisher):
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
+    async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        await run_async(self._exit(error))

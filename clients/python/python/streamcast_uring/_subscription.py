@@ -82,7 +82,11 @@ def subscribe(events: _native.Events, streams: str | Iterable[str], as_arrow: bo
         parameters["snapshot"] = "latest"
     if as_arrow:
         parameters["format"] = "arrow"
-    return events.subscribe(as_list(streams), parameters, options.get("cursor"), options.get("erasures", False))
+    names = list(dict.fromkeys(as_list(streams)))
+    prefixes = [name[:-1] for name in names if name.endswith("*")]
+    # A stream that is selected twice would deliver each row twice.
+    names = [name for name in names if not any(name.startswith(prefix) and name != f"{prefix}*" for prefix in prefixes)]
+    return events.subscribe(names, parameters, options.get("cursor"), options.get("erasures", False))
 
 
 def _names(names: str | Sequence[str]) -> str:

@@ -41,7 +41,18 @@ impl Client {
     /// # Errors
     /// See [`ApiError`].
     pub async fn set_cursor(&self, stream: &str, name: &str, offset: u64) -> Result<(), ApiError> {
-        self.change_cursor(Method::PUT, stream, name, Some(format!(r#"{{"offset":{offset}}}"#))).await
+        self.set_cursor_of((stream, None), name, offset).await
+    }
+
+    /// Like [`Self::set_cursor`], but fails with 410 unless the stream has the given id.
+    pub(crate) async fn set_cursor_of(
+        &self,
+        (stream, id): (&str, Option<&str>),
+        name: &str,
+        offset: u64,
+    ) -> Result<(), ApiError> {
+        let body = serde_json::json!({"offset": offset, "streamId": id});
+        self.change_cursor(Method::PUT, stream, name, Some(body.to_string())).await
     }
 
     /// Deletes a cursor, if it exists.

@@ -15,6 +15,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct CursorWriter {
     client: Client,
     stream: String,
+    stream_id: Option<String>,
     name: String,
     /// The offset below which the consumer has handled all rows; 0 before it has one.
     handled: AtomicU64,
@@ -24,8 +25,8 @@ pub(super) struct CursorWriter {
 
 impl CursorWriter {
     /// Starts a task that stores the position for as long as the writer exists.
-    pub(super) fn start(client: Client, stream: String, name: String) -> Arc<Self> {
-        let writer = Arc::new(Self { client, stream, name, handled: 0.into(), saved: Mutex::new(0) });
+    pub(super) fn start(client: Client, stream: String, stream_id: Option<String>, name: String) -> Arc<Self> {
+        let writer = Arc::new(Self { client, stream, stream_id, name, handled: 0.into(), saved: Mutex::new(0) });
         let weak = Arc::downgrade(&writer);
         tokio::spawn(async move {
             while let Some(writer) = weak.upgrade() {
@@ -47,8 +48,11 @@ impl CursorWriter {
         let mut saved = self.saved.lock().await;
         let handled = self.handled.load(Relaxed);
         if *saved != handled {
-            self.client.set_cursor(&self.stream, &self.name, handled).await?;
-            *saved = handled;
+            match self.client.set_cursor_of((&self.stream, self.stream_id.as_deref()), &self.name, handled).await {
+                // The cursor of a deleted stream is gone with it.
+                Ok(()) | Err(ApiError::Broker { status: 404 | 410, .. }) => *saved = handled,
+                Err(error) => return Err(error),
+            }
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, try_join_all};
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use streamcast_proto::{
@@ -20,7 +20,7 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use super::cursor::CursorWriter;
 use super::event::{FeedEvent, SubscriptionId};
 use super::member::{Delivery, Member, Phase};
-use super::options::SubscribeOptions;
+use super::options::{START_PARAMETERS, SubscribeOptions};
 use crate::backoff::RetryBackoff;
 use crate::client::Client;
 use crate::connection::{BrokerConnection, DataFrame};
@@ -90,6 +90,8 @@ pub struct Feed {
     cursor_reads: FuturesUnordered<CursorRead>,
     /// The cursors of all streams, including those that have ended.
     cursors: Vec<Arc<CursorWriter>>,
+    /// Stores the cursors before the end of the feed is reported.
+    last_save: Option<BoxFuture<'static, Result<(), ApiError>>>,
     /// Whether a member may have a request to send.
     has_requests: bool,
     retry_timer: Option<Pin<Box<Sleep>>>,
@@ -117,6 +119,7 @@ impl Client {
             matched: HashSet::new(),
             cursor_reads: FuturesUnordered::new(),
             cursors: Vec::new(),
+            last_save: None,
             has_requests: false,
             retry_timer: None,
             deliveries: VecDeque::new(),
@@ -151,7 +154,7 @@ impl Feed {
     }
 
     /// Subscribes to a stream, or to a pattern: a prefix followed by `*`. A stream that matches a pattern only later is
-    /// read from its first row.
+    /// read from its first row. So is one that lacks the pattern's named cursor, unless a start is given.
     pub fn subscribe(&mut self, stream: &str, options: &SubscribeOptions) -> SubscriptionId {
         let subscription = SubscriptionId(self.last_id + 1);
         self.add(Member::new(subscription, stream, options.clone(), RetryBackoff::new(self.retry_timeout)));
@@ -202,7 +205,10 @@ impl Feed {
             }
             self.buffered_bytes = 0;
             if self.members.is_empty() {
-                return Poll::Ready(Ok(None));
+                let mut save = self.last_save.take().unwrap_or_else(|| self.save_cursors().boxed());
+                let saved = save.poll_unpin(cx);
+                self.last_save = saved.is_pending().then_some(save);
+                return saved.map(|saved| saved.map(|()| None).map_err(ClientError::from));
             }
             ready!(self.poll_step(cx))?;
         }
@@ -258,12 +264,12 @@ impl Feed {
     /// [`ApiError`] if a cursor cannot be stored.
     pub fn save_cursors(&self) -> impl Future<Output = Result<(), ApiError>> + use<> {
         let saves: Vec<_> = self.cursors.iter().cloned().map(|cursor| async move { cursor.save().await }).collect();
-        try_join_all(saves).map(|saved| saved.map(drop))
+        join_all(saves).map(|saved| saved.into_iter().collect())
     }
 
     /// Ends all subscriptions and discards their events. The future closes the connection. No cursor is stored.
     pub fn close(&mut self) -> impl Future<Output = ()> + use<> {
-        (self.members, self.deliveries, self.cursors, self.unhandled) = Default::default();
+        (self.members, self.deliveries, self.cursors, self.unhandled, self.last_save) = Default::default();
         self.request_attention();
         let link = std::mem::replace(&mut self.link, Link::Closed);
         async move {
@@ -284,6 +290,7 @@ impl Feed {
 
     fn add(&mut self, mut member: Member) {
         self.last_id += 1;
+        self.last_save = None;
         if let Some(name) = member.options.cursor.clone().filter(|_| !member.is_pattern()) {
             member.phase = Phase::Loading;
             let (id, client, stream) = (self.last_id, self.client.clone(), member.source.stream.clone());
@@ -318,6 +325,9 @@ impl Feed {
         {
             match (position, self.members.get_mut(&id)) {
                 (Ok(next), Some(member)) => (member.next, member.phase) = (next.or(member.next), Phase::Waiting(None)),
+                (Err(error), Some(member)) if member.is_known && error.code() == Some("stream_not_durable") => {
+                    (member.next, member.phase) = (None, Phase::Waiting(None));
+                }
                 (Err(error), _) => self.fail(id, error.into()),
                 (_, None) => {}
             }
@@ -438,9 +448,37 @@ impl Feed {
         match handled {
             Ok(()) if was_unsettled => self.on_answer(id, position),
             Ok(()) => self.on_progress(id, position),
+            Err(ClientError::StreamIdMismatch { .. }) if self.rejoin_pattern(id) => {}
             Err(error) => self.fail(id, error),
         }
         Ok(())
+    }
+
+    /// Replaces a member whose stream was recreated, if a pattern has matched it. Returns whether that is so.
+    fn rejoin_pattern(&mut self, id: u32) -> bool {
+        let Some(source) = self.members.get(&id).map(|member| Arc::clone(&member.source)) else { return false };
+        let is_matched = source.subscription.0 != id;
+        if is_matched {
+            self.remove(id);
+            self.add_matched(source.subscription, &source.stream, true);
+        }
+        is_matched
+    }
+
+    /// Subscribes to a stream of a pattern. One that `is_new` is read from its first row.
+    fn add_matched(&mut self, subscription: SubscriptionId, stream: &str, is_new: bool) {
+        let Some(pattern) = self.members.get(&subscription.0) else { return };
+        let has = |name: &&str| pattern.options.parameters.contains_key(*name);
+        // With a named cursor, the stream may have been created while the consumer was down.
+        let is_unread =
+            is_new && !has(&"since") || pattern.options.cursor.is_some() && !START_PARAMETERS.iter().any(has);
+        let mut member =
+            Member::new(subscription, stream, pattern.options.clone(), RetryBackoff::new(self.retry_timeout));
+        (member.is_known, member.changes, member.next) = (true, pattern.changes.clone(), is_unread.then_some(0));
+        if is_new {
+            member.apply_changes_from_start();
+        }
+        self.add(member);
     }
 
     /// Resets the backoff if a member has advanced from `position`. A greeting alone shows no progress.
@@ -466,7 +504,12 @@ impl Feed {
         if let (Some(name), None, Some(start)) = (&member.options.cursor, &member.cursor, member.next)
             && member.phase == Phase::Active
         {
-            let cursor = CursorWriter::start(self.client.clone(), member.source.stream.clone(), name.clone());
+            let cursor = CursorWriter::start(
+                self.client.clone(),
+                member.source.stream.clone(),
+                member.stream_id.clone(),
+                name.clone(),
+            );
             // A consumer that fails on its first row must not restart at a later "now", nor after its snapshot.
             if !member.options.parameters.contains_key("snapshot") {
                 cursor.mark_handled(start);
@@ -504,6 +547,11 @@ impl Feed {
                 member.next = None;
                 return;
             }
+            // The stream was missing, and is now shorter than it was.
+            DecodedCloseReason::NotReplayable(NotReplayableReason::Ahead { .. }) if is_matched && member.is_missing => {
+                self.rejoin_pattern(id);
+                return;
+            }
             _ => {}
         }
         member.is_missing = matches!(close.kind, DecodedCloseReason::NoSuchStream(_));
@@ -530,15 +578,10 @@ impl Feed {
         let is_later = std::mem::replace(&mut pattern.is_known, true);
         pattern.phase = Phase::Active;
         pattern.backoff.reset();
-        let (subscription, options, changes) =
-            (pattern.source.subscription, pattern.options.clone(), pattern.changes.clone());
-        for name in names.iter().filter(|name| !options.is_names_only && !name.ends_with('*')) {
+        let (subscription, is_names_only) = (pattern.source.subscription, pattern.options.is_names_only);
+        for name in names.iter().filter(|name| !is_names_only && !name.ends_with('*')) {
             if self.matched.insert((subscription, name.clone())) {
-                let mut member =
-                    Member::new(subscription, name, options.clone(), RetryBackoff::new(self.retry_timeout));
-                (member.is_known, member.changes) = (true, changes.clone());
-                member.next = (is_later && !options.parameters.contains_key("since")).then_some(0);
-                self.add(member);
+                self.add_matched(subscription, name, is_later);
             }
         }
         self.deliveries.push_back(FeedEvent::Streams { subscription, names }.into());

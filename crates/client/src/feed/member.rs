@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use streamcast_proto::{
-    ControlMessage, GreetingFrame, KeyChange, MultiplexOperation, ReceivedCloseFrame, SubscriptionRequest, TimeBound,
-    WebSocketCloseReason,
+    CompiledFilter, ControlMessage, GreetingFrame, KeyChange, MultiplexOperation, ReceivedCloseFrame,
+    SubscriptionRequest, TimeBound, WebSocketCloseReason,
 };
 use tokio::time::Instant;
 
@@ -53,7 +53,7 @@ pub(super) struct Member {
     pub(super) phase: Phase,
     /// The offset at which to resume; `None` before the start is known, and on a live-only stream.
     pub(super) next: Option<u64>,
-    stream_id: Option<String>,
+    pub(super) stream_id: Option<String>,
     /// Whether `since` selects rows by event time, so that it applies beside an offset.
     keeps_since: bool,
     skips_backfills: bool,
@@ -142,6 +142,18 @@ impl Member {
     pub(super) fn take_changed_keys(&mut self) -> Option<(String, VecDeque<KeyChange>)> {
         let has_new_filter = std::mem::take(&mut self.has_new_filter);
         Some((self.options.parameters.get("where").filter(|_| has_new_filter)?.clone(), self.changes.clone()))
+    }
+
+    /// Puts the unsent changes into the filter, so that they also apply to the stored rows. An invalid one is left for
+    /// the broker to refuse.
+    pub(super) fn apply_changes_from_start(&mut self) {
+        while let Some(change) = self.changes.front()
+            && let filter = self.options.parameters.get("where").map(String::as_str)
+            && let Ok(changed) = change.apply(filter, |filter| CompiledFilter::compile(filter, None))
+        {
+            self.options.parameters.insert("where".to_owned(), changed.filter);
+            self.changes.pop_front();
+        }
     }
 
     /// Returns the change to send now, if any.

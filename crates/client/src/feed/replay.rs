@@ -25,7 +25,8 @@ use crate::error::ClientError;
 const MAX_PAUSE: Duration = Duration::from_secs(365 * 86_400);
 
 /// The stored rows of several streams in the order of their event times, created by [`Client::replay`]. Rows with equal
-/// times are ordered by stream name, then by offset. The replay ends with the rows that were stored when it began.
+/// times are ordered by stream name, then by offset. The replay ends with the rows that were stored when it began, or
+/// at its last resumption after an erasure. It fails if a stream is recreated or rebuilt.
 ///
 /// Its events are those of a [`Feed`](crate::Feed), so the same code can process both.
 ///

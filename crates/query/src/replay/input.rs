@@ -8,6 +8,7 @@ use arrow::buffer::ScalarBuffer;
 use arrow::compute::{CastOptions, cast_with_options};
 use arrow::datatypes::{DataType, Field, Fields, Int64Type, TimeUnit};
 use arrow::error::ArrowError;
+use async_trait::async_trait;
 use datafusion::execution::SendableRecordBatchStream;
 use futures_util::TryStreamExt as _;
 use streamcast_columnar::{ColumnJsonPrinter, OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout};
@@ -19,6 +20,7 @@ use streamcast_proto::{
 use super::request::{NO_TIME, ReplayedStream, json_text};
 use crate::error::QueryError;
 use crate::output::split_batch;
+use crate::source::{StreamSnapshot, StreamSource};
 
 /// A longer list of keys is not repeated in SQL, where it would take longer to plan than it saves.
 const MAX_LIST_BYTES_IN_SQL: usize = 16 << 10;
@@ -34,6 +36,20 @@ fn identifier(name: &str) -> String {
 /// Casts without replacing values by null.
 fn convert(array: &dyn Array, to: &DataType) -> Result<ArrayRef, QueryError> {
     cast_with_options(array, to, &CastOptions { safe: false, ..CastOptions::default() }).map_err(QueryError::from_arrow)
+}
+
+/// A source whose views keep the rows that later ones have replaced, as their subscribers got them.
+pub(super) struct WithReplacedRows<'a>(pub(super) &'a dyn StreamSource);
+
+#[async_trait]
+impl StreamSource for WithReplacedRows<'_> {
+    async fn stream_names(&self) -> Result<Vec<String>, QueryError> {
+        self.0.stream_names().await
+    }
+
+    async fn snapshot(&self, stream: &str) -> Result<StreamSnapshot, QueryError> {
+        Ok(StreamSnapshot { latest_by: None, ..self.0.snapshot(stream).await? })
+    }
 }
 
 /// Consecutive sorted rows of one stream.

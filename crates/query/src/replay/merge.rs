@@ -19,7 +19,7 @@ use streamcast_proto::TimeBound;
 use streamcast_proto::json::push_i64;
 use streamcast_sys::now_us;
 
-use super::input::{ReplayInput, StreamSelection, invalid};
+use super::input::{ReplayInput, StreamSelection, WithReplacedRows, invalid};
 use super::request::{MergedReplay, NO_TIME, ReplayCursor, ReplayedStream, parse_bound};
 use crate::engine::QueryRequest;
 use crate::error::QueryError;
@@ -120,11 +120,15 @@ impl MergedRows {
                 return Err(QueryError::Forbidden(name));
             }
             let snapshot = source.snapshot_for_schema(&name).await?;
-            let end = *stream.end_offset.get_or_insert(snapshot.offsets.end);
-            let selection = StreamSelection::new(stream, &snapshot.schema, source.event_time_column(&name)?)?;
+            let (time_column, generation) = source.time_column_and_generation(&name).await?;
+            let end = stream.resolve_end(&snapshot, generation)?;
+            let selection = StreamSelection::new(stream, &snapshot.schema, time_column)?;
             let (sql, as_of_offset) = (selection.sql(&times_ns), Some(end.saturating_sub(1)));
             let query = QueryRequest { sql, replay: None, as_of_offset, ..request.clone() };
-            inputs.push(ReplayInput::new(selection, template.execute(source, &query, files, control).await?));
+            inputs.push(ReplayInput::new(
+                selection,
+                template.execute(&WithReplacedRows(source), &query, files, control).await?,
+            ));
         }
         let time_text = |time_ns: Option<i64>| time_ns.map(|it| TimeBound::from_nanos(it.into()).to_string());
         let streams: Vec<_> = inputs.iter().map(|input| &input.selection.request).collect();

@@ -7,6 +7,7 @@ use serde_json::Value;
 use streamcast_proto::TimeBound;
 
 use crate::error::QueryError;
+use crate::source::StreamSnapshot;
 
 /// The time of a row whose event time is null. Such rows come first.
 pub(super) const NO_TIME: i64 = i64::MIN;
@@ -36,9 +37,32 @@ pub(super) struct ReplayedStream {
     pub(super) columns: Option<Vec<String>>,
     /// The offset below which rows are read; the stream's end by default.
     pub(super) end_offset: Option<i64>,
+    /// The generation of the stream to which `end_offset` refers.
+    pub(super) generation: Option<String>,
+    /// The number of erased offsets below `end_offset` when that was resolved.
+    pub(super) erased: Option<i64>,
     /// A change of the filter's keys, or its JSON text.
     #[serde(default, skip_serializing)]
     pub(super) change: Option<Value>,
+}
+
+impl ReplayedStream {
+    /// Resolves and returns the end offset. If rows were erased since the last response, it moves to the stream's end,
+    /// because their replacements lie there.
+    pub(super) fn resolve_end(&mut self, snapshot: &StreamSnapshot, generation: String) -> Result<i64, QueryError> {
+        if self.generation.replace(generation.clone()).is_some_and(|earlier| earlier != generation) {
+            return Err(QueryError::Invalid(format!(
+                "stream {:?} was recreated or rebuilt during the replay",
+                self.stream
+            )));
+        }
+        let erased_below =
+            |end: i64| snapshot.erased.iter().map(|range| range.end.min(end) - range.start.min(end)).sum();
+        let end = self.end_offset.filter(|end| self.erased.is_none_or(|erased| erased == erased_below(*end)));
+        let end = end.unwrap_or(snapshot.offsets.end);
+        (self.end_offset, self.erased) = (Some(end), Some(erased_below(end)));
+        Ok(end)
+    }
 }
 
 /// Returns the JSON text that a member holds or is.

@@ -44,8 +44,10 @@ pub(crate) struct NamedCursorList {
 
 /// Request to store a cursor.
 #[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct CursorPosition {
+    /// The `stream_id` of the subscription's greeting. The request fails with 410 if the stream has another one.
+    stream_id: Option<String>,
     /// The offset at which the consumer resumes: that of its last row, plus one.
     #[schema(minimum = 1)]
     offset: i64,
@@ -80,7 +82,10 @@ pub(crate) async fn set(
     let body = read_small_body(&request, body, MAX_BODY_BYTES).await?;
     recheck.check(&stream.served.name)?;
     let position = CursorPosition::deserialize(parse_json_object(&body)?);
-    let CursorPosition { offset } = position.map_err(|error| RequestError::invalid(error.to_string()))?;
+    let CursorPosition { offset, stream_id } = position.map_err(|error| RequestError::invalid(error.to_string()))?;
+    if stream_id.is_some() && stream_id != stream.served.stream_id {
+        return Err(RequestError::deleted(&stream.served.name).into());
+    }
     request
         .service
         .set_cursor(&stream, CursorName { owner: owner(&request), name: name.clone() }, Some(offset))
