@@ -58,7 +58,9 @@ class ConnectionTests(AdminTestCase):
             await wait_for_metric(broker, LAG, lambda lag: 0 < lag <= 5000)
             *behind, current = await self.listed(broker)
             self.assertEqual({it["address"] for it in behind}, {address(live.transport), address(replaying.transport)})
-            self.assertEqual([(it["lag"] > 0, it["offset"] + it["lag"]) for it in behind], [(True, 5001)] * 2)
+            for it in behind:
+                # The lag adds an estimate of the rows in the socket to those that are not sent.
+                self.assertTrue(0 < 5001 - it["offset"] < it["lag"] < 5100, it)
             self.assertEqual(current["lag"], 0)
             live.abort()
             replaying.abort()

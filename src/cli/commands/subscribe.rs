@@ -55,6 +55,7 @@ pub(crate) struct SubscribeCommandArgs {
     /// Stream name, or URL `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM`; STREAMCAST_TOKEN supplies a bearer token
     stream: String,
     /// More streams of the same broker; any name can be a prefix followed by * [default: none]
+    #[arg(value_parser = parse_name)]
     more_streams: Vec<String>,
     /// First offset to print, or earliest [default: only new rows]
     #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_hyphen_values = true)]
@@ -349,6 +350,10 @@ impl RowPrinter {
             print_stderr(text);
         }
     }
+}
+
+fn parse_name(text: &str) -> Result<String, String> {
+    if text.contains("://") { Err("only the first stream can be a URL".to_owned()) } else { Ok(text.to_owned()) }
 }
 
 fn parse_offset(text: &str) -> Result<u64, String> {
