@@ -62,8 +62,8 @@ class Operations(Generic[Rows, Tables, Sender]):
     ) -> None:
         """Describes a broker; each call connects as needed.
 
-        `url` and `token` default to `$STREAMCAST_URL` and `$STREAMCAST_TOKEN`. A call fails if it finds no broker within
-        `connect_timeout` seconds. An open subscription or publisher reconnects for `retry_timeout` seconds, by default without limit.
+        `url` and `token` default to `$STREAMCAST_URL` and `$STREAMCAST_TOKEN`. A subscription or publisher waits `connect_timeout`
+        seconds for its first connection, and later reconnects for `retry_timeout` seconds, by default without limit.
         """
         url = url or os.environ.get("STREAMCAST_URL") or "ws://127.0.0.1:8765"
         self._connection = _native.Connection(url, token or os.environ.get("STREAMCAST_TOKEN") or None, ca_file, connect_timeout)
