@@ -118,6 +118,7 @@ class PolicyReload(AuthTestCase):
             ("POST", "/v1/streams", {"name": "late"}), ("PATCH", "/v1/streams/r", {"validator": None}),
             ("PUT", "/v1/streams/r/retention", {"maxAgeS": 60}), ("POST", "/v1/streams/r/erasures", {"entryIds": ["ent_1"]}),
             ("POST", "/v1/streams/r/entries", {"entries": [{"id": 1, "price": 1}]}), ("POST", "/v1/query", {"sql": "SELECT * FROM r"}),
+            ("PUT", "/v1/streams/r/cursors/late", {"offset": 1}),
             ("PUT", "/control/v1/streams/late", {"schema": A, "storage_profile": "local"}),
             ("PUT", "/control/v1/streams/late/desired", {"state": "serving"}), ("POST", "/control/v1/streams/late/migrations", {"schema": A}),
         ]
