@@ -133,7 +133,8 @@ class FairShares(AsyncTestCase):
     async def test_a_feed_is_not_shed_for_the_key_that_created_it(self):
         await self.start(stream("live", None))
         shared = "?where=" + quote('{"price":{"gt":0}}')
-        for query in shared, *("?where=" + quote(json.dumps({"price": {"lt": -number}})) for number in range(COSTLY_FILTERS)):
+        # The index yields these filters for a price at their bound, so each row is tested against all of them.
+        for query in shared, *("?where=" + quote(json.dumps({"price": {"gt": 1, "lt": 2 + number}})) for number in range(COSTLY_FILTERS)):
             self.addCleanup((await self.broker.attach("live", query, headers=self.abuser))[0].abort)
         subscriber, _ = await self.broker.attach("live", shared, headers=self.other)
         publisher, _ = await self.broker.attach("live", "?publish", headers=self.other)

@@ -34,7 +34,8 @@ class MemoryBudget(AsyncTestCase):
         for number in range(600):
             peer, _ = await StalledSubscriber.open(self.broker, "r?where=" + quote(json.dumps({"price": [0.5, -1.5 - number]})))
             self.addCleanup(peer.abort)
-        for _ in range(80):
+        # The kernel's send buffer can take up to 4 MiB for each subscriber.
+        for _ in range(300):
             await self.broker.publish("r", row(0, "x" * 20_000))
         await self.assert_contained("feeds")
 
