@@ -5,7 +5,7 @@ import json
 from urllib.parse import quote
 
 from security.auth_fixtures import AuthTestCase, basic
-from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, http, metrics, parsed, rows, stream, with_timeout
+from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, http, metrics, parsed, stream, with_timeout
 from support.slow_subscribers import ONE_SHARD, drain
 
 BATCH_ROWS = 15_000
@@ -14,13 +14,14 @@ SHED = 'streamcast_shed_costly_subscribers_total{shard="0"}'
 
 def first_of_batch(number: int) -> str:
     """Returns a filter, unique to `number`, that must be tested against every row and matches the first of a batch."""
-    return "?where=" + quote(json.dumps({"price": {"lt": 1 + number / 10_000}}))
+    return "?where=" + quote(json.dumps({"price": {"gt": -number, "lt": 1}}))
 
 
 async def publish_until_shed(broker: Broker, **options) -> int:
     """Returns the number of rows published."""
     publisher, _ = await broker.attach("r", "?publish", **options)
-    published, batch = 0, rows(0, BATCH_ROWS).encode()
+    # The index yields a filter for a price at its bound, so it spares no test.
+    published, batch = 0, json.dumps([{"id": number, "price": 1 if number else 0.5} for number in range(BATCH_ROWS)]).encode()
     async with asyncio.timeout(4 * TIMEOUT_S):
         while not metrics((await http(broker.port, "GET", "/metrics", **options)).text)[SHED]:
             for _ in range(2):
