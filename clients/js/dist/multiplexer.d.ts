@@ -10,7 +10,7 @@ export declare class Multiplexer {
     isConnected: boolean;
     constructor(url: URL, options: ConnectionOptions);
     get isClosed(): boolean;
-    /** Returns a channel for a stream or pattern. Throws if the connection is closed for good. */
+    /** Returns a channel for a stream or pattern. Throws if the connection is permanently closed. */
     open(stream: string, options: ChannelOptions, handler: ConnectionHandler): Link;
     close(): void;
     /** Returns an id that no earlier request had, so that their remaining messages are ignored. */

@@ -513,7 +513,7 @@ var Multiplexer = class {
   get isClosed() {
     return this.#socket.isClosed;
   }
-  /** Returns a channel for a stream or pattern. Throws if the connection is closed for good. */
+  /** Returns a channel for a stream or pattern. Throws if the connection is permanently closed. */
   open(stream, options, handler) {
     if (this.isClosed) throw this.#error ?? new StreamcastError("the feed is closed");
     const channel = new Channel(this, stream, options, handler);

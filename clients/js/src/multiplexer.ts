@@ -51,7 +51,7 @@ export class Multiplexer {
     return this.#socket.isClosed;
   }
 
-  /** Returns a channel for a stream or pattern. Throws if the connection is closed for good. */
+  /** Returns a channel for a stream or pattern. Throws if the connection is permanently closed. */
   open(stream: string, options: ChannelOptions, handler: ConnectionHandler): Link {
     if (this.isClosed) throw this.#error ?? new StreamcastError("the feed is closed");
     const channel = new Channel(this, stream, options, handler);
