@@ -234,9 +234,9 @@ class Load:
                 return None
             except (OSError, http.client.HTTPException):
                 return None
-            # HAProxy answers 502 and 504. A migration writes files, so it fails while the leader's disk is full.
-            is_disk_full = path == "/v1/admin/migrate" and (response.status == 507 or re.search(rb"No space left|disk is full", text))
-            assert is_disk_full or response.status in (200, 429, 502, 503, 504), f"{method} {path} {body}: {response.status} {text}"
+            # HAProxy answers 502 and 504. A migration writes files, so it fails while the leader's disk or bucket refuses them.
+            is_refused = path == "/v1/admin/migrate" and (response.status == 507 or re.search(rb"No space left|disk is full|access denied", text))
+            assert is_refused or response.status in (200, 429, 502, 503, 504), f"{method} {path} {body}: {response.status} {text}"
             return json.loads(text) if response.status == 200 else None
 
         return await eventually(attempt, f"{method} {path} has not succeeded")

@@ -1,5 +1,6 @@
 """Transactions, cursors, cancellation, errors and the limits of a session."""
 
+import contextlib
 import random
 import socket
 import struct
@@ -135,7 +136,9 @@ def test_malformed_and_oversized_messages_end_only_their_connection(broker):
             messages[rng.randrange(len(messages))] = rng.choice([0, 1, 0x7F, 0xFF, rng.randrange(256)])
         with raw_connection(broker) as link:
             link.sendall(messages)
-            link.shutdown(socket.SHUT_WR)
+            # The broker may have reset the connection already.
+            with contextlib.suppress(OSError):
+                link.shutdown(socket.SHUT_WR)
             read_to_end(link)
     with broker.connect() as connection, pytest.raises(psycopg.OperationalError):
         connection.execute(f"SELECT '{'x' * 3_000_000}'")
