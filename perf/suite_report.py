@@ -1,9 +1,12 @@
-"""The sections that `perf/suite` adds to the generator's HTML report: scaling, costs and projections."""
+"""The sections that `perf/suite` adds to the generator's HTML report: scaling, costs, projections and the output of its other parts."""
 
+import itertools
+import json
 import statistics
 from html import escape
 from typing import NamedTuple
 
+from suite_parts import TITLES, Outcome
 from suite_scaling import BATCH_ROWS, P99_LIMIT_MS
 
 EMPTY_PAGE = '<!doctype html><html lang="en"><meta charset="utf-8"><title>Benchmark results</title><h1>Benchmark results</h1></html>\n'
@@ -136,5 +139,41 @@ def extend(page: str, runs: dict, scaling: list[dict], missing: list[str], netwo
     """Inserts the sections before the first scenario of `page`. `missing` names the scenarios without any result."""
     sections = f"<p class=\"missed\">Nothing was measured in: {escape(', '.join(missing))}.</p>" if missing else ""
     sections += scaling_section(scaling) + cost_section(runs) + projection_section(runs, network_gbit)
+    return prepend(page, sections)
+
+
+def prepend(page: str, html: str) -> str:
     at = page.index("<h2" if "<h2" in page else "</html>")
-    return page[:at] + sections + page[at:]
+    return page[:at] + html + page[at:]
+
+
+def flatten(value, path: tuple = ()) -> list[list]:
+    """Returns the numbers in nested objects, each with the names that lead to it."""
+    if isinstance(value, dict):
+        return [row for name, member in value.items() for row in flatten(member, (*path, name))]
+    return [[" / ".join(path), value]]
+
+
+def output_html(output: str) -> str:
+    """Shows Markdown tables and lines of JSON as tables, and other lines as they are."""
+    html = ""
+    for start, lines in itertools.groupby(filter(None, output.splitlines()), lambda line: line[0] if line[0] + line[-1] in ("||", "{}") else ""):
+        if start == "|":
+            head, *rows = ([cell.strip() for cell in line[1:-1].split("|")] for line in lines if not line.startswith("|---"))
+            html += table(head, rows)
+        elif start == "{":
+            html += table(["figure", "value"], [row for line in lines for row in flatten(json.loads(line))])
+        else:
+            html += "<p>" + "<br>".join(map(escape, lines)) + "</p>"
+    return html
+
+
+def add_parts(page: str, outcomes: list[Outcome]) -> str:
+    """Appends a section for each part, and names the failed ones at the top."""
+    sections = ""
+    for name, command, seconds, output, failure in outcomes:
+        sections += f'<h2 id="{name}">{name}: {escape(TITLES[name])}</h2><p><code>{escape(command)}</code> took {seconds:.0f} s.</p>'
+        sections += output_html(output) + (f'<pre class="missed">{escape(failure)}</pre>' if failure else "")
+    if failed := [outcome.name for outcome in outcomes if outcome.failure]:
+        page = prepend(page, f'<p class="missed">These parts failed or could not run: {", ".join(failed)}.</p>')
+    return page.replace("</html>", f"{sections}</html>")

@@ -4,6 +4,7 @@ import importlib
 import json
 import os
 import subprocess
+import sys
 
 import pytest
 
@@ -53,6 +54,35 @@ def test_projection_is_labelled_and_needs_valid_results(module):
     assert "<td>100k</td><td>25k</td><td>2.5G</td>" in section
     runs["publish"]["outcomes"][0]["problems"] = ["frames were never acknowledged"]
     assert "<table>" not in report.projection_section(runs, 25)
+
+
+def test_output_of_a_part_becomes_tables_and_text(module):
+    output = '| Case | Rows |\n|---|---:|\n| a | 1,000 |\n\n{"latency": {"p50": 1.5}}\n1 < 2\n'
+    html = module("suite_report").output_html(output)
+    assert "<tr><th>Case</th><th>Rows</th></tr><tr><td>a</td><td>1,000</td></tr>" in html
+    assert "<td>latency / p50</td><td>1.5</td>" in html and "<p>1 &lt; 2</p>" in html
+
+
+@pytest.mark.exclusive
+def test_every_interface_moves_all_rows(tmp_path):
+    command = [sys.executable, REPOSITORY / "perf/interfaces", BINARY, "--rows", "12000", "--sustained-seconds", "0.2", "--json", tmp_path / "out"]
+    subprocess.run(command, check=True)
+    results = json.loads((tmp_path / "out").read_text())
+    assert {result["case"].partition("-")[0] for result in results} == {"in", "out", "sustained"}
+    assert all(result["rows_per_s"] > 0 and result["cpu_ns_per_row"] > 0 for result in results)
+
+
+@pytest.mark.exclusive
+def test_a_part_that_cannot_run_is_named_and_the_next_one_runs(tmp_path):
+    if len(os.sched_getaffinity(0)) < 2:
+        pytest.skip("needs two cores")
+    command = [REPOSITORY / "perf/suite", "--binaries", tmp_path, "--out", tmp_path / "report.html", "--data", tmp_path]
+    command += ["--only", "local", "loads", "--time-scale", "0.001"]
+    assert subprocess.run(command, env=os.environ | {"STREAMCAST_URING": BINARY}).returncode == WARNINGS
+    page = (tmp_path / "report.html").read_text()
+    assert "could not run: local.</p>" in page and "Publishing, unique" in page
+    (output,) = tmp_path.glob("results-*/parts/loads.txt")
+    assert "Publishing, unique" in output.read_text()
 
 
 @pytest.mark.exclusive
