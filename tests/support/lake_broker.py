@@ -64,10 +64,12 @@ max_replay = "unbounded"
 """)
         self.env = os.environ | (env or {})
         self.process = None
+        #: Further command-line arguments of the broker.
+        self.serve_args: list = []
 
     def start(self, prefix=()) -> None:
         with open(self.home / "log", "ab") as log:
-            command = [*prefix, BINARY, "--config", self.config]
+            command = [*prefix, BINARY, "--config", self.config, *self.serve_args]
             self.process = subprocess.Popen(command, stdout=log, stderr=log, env=self.env)
         until = time.monotonic() + TIMEOUT_S
         while time.monotonic() < until:

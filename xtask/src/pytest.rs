@@ -161,7 +161,7 @@ fn prepare(job: &SubprocessJob, suite: &str) -> Result {
             .into_iter()
             .try_for_each(|server| setup::ensure_server(job, server))
             .and_then(|()| setup::ensure_chromium(job)),
-        "docs" | "python_client" => job.run(&mut cargo::checked("build --workspace --lib")?),
+        "docs" | "python_client" | "shared_memory" => job.run(&mut cargo::checked("build --workspace --lib")?),
         "relay" => setup::ensure_program(job, "ip", "iproute2"),
         "iceberg" => job.run(&mut cargo::checked("build --workspace --example lake_table")?),
         _ => Ok(()),
