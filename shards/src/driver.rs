@@ -354,7 +354,7 @@ impl<A: App> ShardEventDispatcher<A> {
         }
     }
 
-    fn on_violation(&mut self, id: ConnId, violation: WebSocketViolation) {
+    pub(crate) fn on_violation(&mut self, id: ConnId, violation: WebSocketViolation) {
         let Some(conn) = self.engine.conn_mut(id) else { return };
         conn.decoder = WebSocketDecoder::default();
         (conn.discards_input, conn.decode_pending) = (true, false);
@@ -514,6 +514,7 @@ impl<A: App> ShardEventDispatcher<A> {
                 self.on_violation(id, WebSocketViolation::Unfinished);
             }
             self.app.tick(&mut self.engine);
+            self.engine.tick_rings();
             self.dispatch();
         }
     }

@@ -27,6 +27,7 @@ use crate::net::backend::IoBackend;
 use crate::net::batch_sender::BatchedSocketSender;
 use crate::net::epoll::EpollSet;
 use crate::net::sendfile::SendfileBuffer;
+use crate::shared_memory::rings::ShardRings;
 
 /// Limits and timeouts of a shard.
 #[derive(Debug, Clone)]
@@ -100,25 +101,27 @@ pub struct LaggingSubscriber {
 
 /// Flags of a feed's subscriber. Fan-out skips a subscriber that is still replaying (`HELD`), has a full socket
 /// (`BLOCKED`) or has output of its own to send first (`PRIVATE_OUTPUT`).
-pub(crate) const HELD: u8 = 1;
-pub(crate) const BLOCKED: u8 = 2;
-pub(crate) const PRIVATE_OUTPUT: u8 = 4;
+pub(crate) const HELD: u16 = 1;
+pub(crate) const BLOCKED: u16 = 2;
+pub(crate) const PRIVATE_OUTPUT: u16 = 4;
 /// Subscriber flag: the shard encrypts frames for this subscriber in userspace.
-pub(crate) const USERSPACE_TLS: u8 = 8;
+pub(crate) const USERSPACE_TLS: u16 = 8;
 /// Subscriber flag: the socket uses kTLS. Frames are written as plaintext, and count against the key usage limit.
-pub(crate) const KERNEL_TLS: u8 = 16;
+pub(crate) const KERNEL_TLS: u16 = 16;
 /// Subscriber flag: the peer negotiated permessage-deflate.
-pub(crate) const ACCEPTS_DEFLATE: u8 = 32;
+pub(crate) const ACCEPTS_DEFLATE: u16 = 32;
 /// Subscriber flags: it is a channel, whose carrier takes its frames, and a pass has listed it for that.
-pub(crate) const CHANNEL: u8 = 64;
-pub(crate) const LISTED: u8 = 128;
+pub(crate) const CHANNEL: u16 = 64;
+pub(crate) const LISTED: u16 = 128;
+/// Subscriber flag: it reads the feed from a ring in shared memory.
+pub(crate) const ATTACHED: u16 = 256;
 
 /// A subscriber's entry in a feed, with everything the fan-out pass needs to send to it.
 #[derive(Debug)]
 pub(crate) struct FeedSubscriberEntry {
     pub(crate) conn: ConnId,
     pub(crate) fd: RawFd,
-    pub(crate) flags: u8,
+    pub(crate) flags: u16,
     pub(crate) position: u64,
     /// Number of the feed's frames already accounted for in this subscriber's delivery count, including those from
     /// before it joined.
@@ -213,6 +216,7 @@ pub struct ShardEngine<S> {
     pub(crate) delayed_feeds: Vec<u32>,
     pub(crate) pacer: FanoutPacer,
     pub(crate) deflate: ShardCompressionResources,
+    pub(crate) rings: ShardRings,
     /// Closed connections not yet reported to the application.
     pub(crate) ended: Vec<(ConnId, Option<S>, DisconnectCause)>,
     /// Connections whose output has drained, not yet reported to the application.
@@ -234,11 +238,13 @@ pub struct ShardEngine<S> {
 impl<S> ShardEngine<S> {
     pub(crate) fn new(settings: ShardSettings) -> std::io::Result<Self> {
         let epoll = (settings.io == IoBackend::Epoll).then(EpollSet::new).transpose()?;
+        let meter = MemoryUsageCounter::default();
         Ok(Self {
+            rings: ShardRings::new(settings.max_shard_backlog_bytes, meter.charge(0)),
             conns: Slab::new(),
             generation: 0,
             feeds: Slab::new(),
-            meter: MemoryUsageCounter::default(),
+            meter,
             unsheddable_bytes: 0,
             buffers: ConnectionBufferBudget::default(),
             sender: if epoll.is_some() { BatchedSocketSender::without_ring() } else { BatchedSocketSender::new()? },
@@ -392,8 +398,9 @@ impl<S> ShardEngine<S> {
     }
 
     /// Moves the remainder of a partially sent feed frame to the private output queue, so that no other frame is
-    /// interleaved with it.
+    /// interleaved with it. A subscriber that reads a ring returns to its socket.
     pub(crate) fn finish_partial_frame(&mut self, id: ConnId) {
+        self.detach_from_ring(id, false);
         let Some(conn) = self.conns.get_mut(id.index as usize).filter(|conn| conn.generation == id.generation) else {
             return;
         };

@@ -3,7 +3,7 @@
 //! A *shard* is one pinned thread that owns a set of connections. A *feed* is a sequence of encoded frames, stored once
 //! per shard and sent to all of its subscribers. The engine handles sockets, WebSocket framing, compression, TLS
 //! records, keepalive and backlog limits. It knows nothing of rows, schemas, storage or HTTP routes, and depends only on
-//! `streamcast-proto` and `streamcast-sys`.
+//! `streamcast-proto`, `streamcast-ring` and `streamcast-sys`.
 //!
 //! # Main types
 //!
@@ -47,7 +47,9 @@ mod inbox;
 mod meter;
 mod net;
 mod shard;
+mod shared_memory;
 mod spawn;
+mod spin;
 #[cfg(test)]
 mod test_support;
 mod tls;

@@ -18,8 +18,10 @@ use crate::net::batch_sender::{SendOutcome, transmit};
 use crate::net::listen::LISTEN_BACKLOG;
 use crate::net::reactor::ReactorEvent;
 use crate::spawn::ShardSpawnOptions;
+use crate::spin::SharedCoreSpin;
 use crate::tls::ktls;
 use crate::tls::ktls::ReceivedTlsRecord;
+use crate::websocket::decoder::WebSocketViolation;
 
 /// Maximum bytes per socket read.
 const READ_BYTES: usize = 64 * 1024;
@@ -67,6 +69,7 @@ pub(crate) struct ShardEventLoop<A: App> {
     /// Round-robin queue of connections with input to read. Contains no duplicates.
     read_queue: Vec<ConnId>,
     events: Vec<ReactorEvent>,
+    shared_spin: SharedCoreSpin,
 }
 
 impl<A: App> ShardEventLoop<A> {
@@ -122,6 +125,7 @@ impl<A: App> ShardEventLoop<A> {
             last_accept_warning: None,
             read_queue: Vec::new(),
             events: Vec::new(),
+            shared_spin: SharedCoreSpin::new(Instant::now()),
         })
     }
 
@@ -146,11 +150,12 @@ impl<A: App> ShardEventLoop<A> {
             }
             self.service_woken()?;
             self.driver.engine.grant_read_permits();
-            let timeout = self.wait_timeout();
+            let spins = self.driver.engine.settings.busy_poll && self.may_spin(ended);
+            let timeout = self.wait_timeout(spins);
             let before = Instant::now();
-            match self.driver.engine.settings.busy_poll {
-                true => self.spin(before + timeout)?,
-                false => self.reactor.wait(timeout, &mut self.events)?,
+            match spins {
+                true => self.spin(before, before + timeout)?,
+                false => self.poll(timeout)?,
             }
             let now = Instant::now();
             let engine = &mut self.driver.engine;
@@ -168,17 +173,36 @@ impl<A: App> ShardEventLoop<A> {
 
     /// Polls without sleeping until there is an event or a message, or `deadline` passes. The time counts as waiting, so
     /// that an idle shard does not appear saturated.
-    fn spin(&mut self, deadline: Instant) -> io::Result<()> {
+    fn spin(&mut self, mut before: Instant, deadline: Instant) -> io::Result<()> {
         loop {
-            self.reactor.wait(Duration::ZERO, &mut self.events)?;
-            if !self.events.is_empty() || !self.driver.inbox.is_empty() || Instant::now() >= deadline {
+            self.poll(Duration::ZERO)?;
+            if !self.events.is_empty() || !self.driver.inbox.is_empty() {
                 return Ok(());
             }
-            match &self.driver.shared {
-                Some(shared) if shared.is_writer_busy() => shared.yield_to_writer(),
-                _ => std::hint::spin_loop(),
+            let now = Instant::now();
+            if self.driver.shared.is_some() {
+                self.shared_spin.step(std::mem::replace(&mut before, now), now);
             }
+            if now >= deadline || !self.may_spin(now) {
+                return Ok(());
+            }
+            std::hint::spin_loop();
         }
+    }
+
+    /// Returns whether spinning would delay no other thread.
+    fn may_spin(&mut self, now: Instant) -> bool {
+        if self.driver.shared.as_ref().is_some_and(|shared| shared.is_writer_busy()) {
+            self.shared_spin.back_off(now);
+        }
+        self.driver.shared.is_none() || self.shared_spin.is_allowed(now)
+    }
+
+    /// Waits up to `timeout` for events of sockets and pipes.
+    fn poll(&mut self, timeout: Duration) -> io::Result<()> {
+        self.reactor.wait(timeout, &mut self.events)?;
+        self.driver.engine.poll_publish_rings(&mut self.events);
+        Ok(())
     }
 
     /// Closes the oldest connections without a request while there are too many sockets. `polled_at` is the time at which
@@ -202,7 +226,7 @@ impl<A: App> ShardEventLoop<A> {
     }
 
     /// Returns how long the shard may block waiting for events; zero if it has work.
-    fn wait_timeout(&self) -> Duration {
+    fn wait_timeout(&self, spins: bool) -> Duration {
         let engine = &self.driver.engine;
         let busy = engine.iteration_requested
             || engine.has_output()
@@ -215,7 +239,7 @@ impl<A: App> ShardEventLoop<A> {
             || (self.driver.accept_pending && !self.listeners.is_empty());
         // A spinning shard watches its inbox, so senders need not signal the eventfd.
         let inbox = &self.driver.inbox;
-        if busy || !(if engine.settings.busy_poll { inbox.is_empty() } else { inbox.prepare_sleep() }) {
+        if busy || !(if spins { inbox.is_empty() } else { engine.prepare_ring_sleep() && inbox.prepare_sleep() }) {
             return Duration::ZERO;
         }
         let deadlines = [self.accept_at, engine.next_feed_deadline(), engine.alarm];
@@ -228,7 +252,7 @@ impl<A: App> ShardEventLoop<A> {
     fn poll_for_more_input(&mut self) -> io::Result<()> {
         let until = Instant::now() + BATCHING_POLL_BUDGET;
         for _ in 1..MAX_BATCHING_POLLS {
-            self.reactor.wait(Duration::ZERO, &mut self.events)?;
+            self.poll(Duration::ZERO)?;
             if self.events.is_empty() {
                 break;
             }
@@ -250,10 +274,15 @@ impl<A: App> ShardEventLoop<A> {
                     let Some(conn) = self.driver.engine.conn_mut(id) else { continue };
                     conn.readable = true;
                     conn.hung_up |= hung_up;
+                    conn.publish_ring.iter_mut().for_each(|ring| ring.is_socket_readable = true);
                     if !still_armed {
                         let fd = conn.fd();
                         self.reactor.poll_readable(fd, id)?;
                     }
+                    self.enqueue_read(id);
+                }
+                ReactorEvent::RingReadable { id } => {
+                    self.driver.engine.conn_mut(id).into_iter().for_each(|conn| conn.readable = true);
                     self.enqueue_read(id);
                 }
                 ReactorEvent::Writable { id, hung_up, still_armed } => {
@@ -491,25 +520,32 @@ impl<A: App> ShardEventLoop<A> {
             let Some(limit) = self.driver.engine.read_allowance(id, READ_BYTES) else { return };
             let Some(conn) = self.driver.engine.conn_mut(id) else { return };
             let mut scratch = std::mem::take(&mut self.driver.read_buffer);
-            let is_ktls = conn.ktls.is_some();
-            let received = match is_ktls {
-                true => ktls::receive_record(conn.fd(), &mut scratch[..limit]),
-                false => receive(conn.fd(), &mut scratch[..limit], 0).map(ReceivedTlsRecord::Data),
+            let (fd, is_ktls, has_ring) = (conn.fd(), conn.ktls.is_some(), conn.publish_ring.is_some());
+            let received = match &mut conn.publish_ring {
+                Some(ring) => ring.receive(fd, &mut scratch[..limit], conn.hung_up).map(ReceivedTlsRecord::Data),
+                None if is_ktls => ktls::receive_record(fd, &mut scratch[..limit]),
+                None => receive(fd, &mut scratch[..limit], 0).map(ReceivedTlsRecord::Data),
             };
             match received {
                 Ok(ReceivedTlsRecord::Data(count)) if count > 0 => {
                     // A short read shows that the socket is empty, which saves another read. Keep reading if an EOF is
                     // pending, or under kTLS, where a non-data record also cuts a read short.
                     conn.readable = is_ktls || count == limit || conn.hung_up;
-                    conn.needs_ack = true;
+                    conn.needs_ack = !has_ring;
                     self.driver.on_bytes(id, &mut scratch[..count]);
+                    self.driver.engine.after_ring_read(id);
+                }
+                Err(error) if has_ring && error.kind() == io::ErrorKind::InvalidData => {
+                    conn.publish_ring = None;
+                    self.driver.on_violation(id, WebSocketViolation::Protocol("corrupt ring"));
+                    self.driver.dispatch();
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => conn.readable = false,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 // The peer has shut down its sending side. Stop reading, but keep the connection so that the server's
                 // close frame is still sent.
                 Ok(ReceivedTlsRecord::Data(_) | ReceivedTlsRecord::Alert) if conn.is_answering_close() => {
-                    (conn.readable, conn.hung_up) = (false, false)
+                    (conn.readable, conn.hung_up, conn.publish_ring) = (false, false, None)
                 }
                 Ok(ReceivedTlsRecord::Handshake) => {
                     self.driver.engine.on_peer_key_update(id);
@@ -560,7 +596,7 @@ fn has_input(fd: RawFd) -> bool {
     receive(fd, &mut [0], libc::MSG_PEEK).is_ok_and(|count| count > 0)
 }
 
-fn receive(fd: RawFd, buffer: &mut [u8], flags: libc::c_int) -> io::Result<usize> {
+pub(crate) fn receive(fd: RawFd, buffer: &mut [u8], flags: libc::c_int) -> io::Result<usize> {
     // SAFETY: the kernel writes at most `buffer.len()` bytes to `buffer`.
     let count = unsafe { libc::recv(fd, buffer.as_mut_ptr().cast(), buffer.len(), libc::MSG_DONTWAIT | flags) };
     usize::try_from(count).map_err(|_| io::Error::last_os_error())

@@ -19,9 +19,14 @@ pub(crate) fn stream_address(stream: &str, location: &BrokerLocationArgs) -> Cli
         false => {
             let broker = broker_url(location)?;
             let broker = broker.strip_prefix("http").map_or(broker.clone(), |rest| format!("ws{rest}"));
+            let (broker, query) = match broker.split_once('?') {
+                Some((broker, shared)) => (broker, format!("?{shared}{}", query.replacen('?', "&", 1))),
+                None => (broker.as_str(), query.to_owned()),
+            };
             let broker = broker.trim_end_matches('/');
             // In the URL of a Unix socket, a colon ends the file's path.
-            let has_bare_path = broker.strip_prefix("ws+unix://").and_then(|rest| rest.split_once('/'));
+            let socket = broker.strip_prefix("ws+unix://").or_else(|| broker.strip_prefix("shm://"));
+            let has_bare_path = socket.and_then(|rest| rest.split_once('/'));
             let colon = if has_bare_path.is_some_and(|(_, path)| !path.contains(':')) { ":" } else { "" };
             format!("{broker}{colon}/{}{query}", percent_encode(name))
         }

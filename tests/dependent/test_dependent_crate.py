@@ -39,7 +39,7 @@ def test_readme_programs_work_and_commit_with_fdatasync(tmp_path):
     environment = {name: value for name, value in os.environ.items() if name != "LIBSQLITE3_FLAGS"}
     subprocess.run(["cargo", "build", "--target-dir", target], cwd=tmp_path, env=environment, check=True)
 
-    trace = ["strace", "--daemonize", "--follow-forks", "--decode-fds", "--trace=fdatasync", "--output=syncs"]
+    trace = ["strace", "--daemonize", "--follow-forks", "--decode-fds", "--trace=fdatasync,pwritev2", "--output=syncs"]
     with subprocess.Popen([*trace, target / "debug/embedded"], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as broker:
         try:
             assert broker.stdout.readline() == "Some(1)\n"

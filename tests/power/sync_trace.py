@@ -83,6 +83,11 @@ class SyncTrace:
             self.names = {name for name in self.names if name.parent != path}
             if path.name.endswith("-wal") and path not in self.names:
                 self._begins(f"a commit to {path}")
+        elif call == "pwritev2" and "RWF_DSYNC" in arguments:
+            # This commit is durable by itself, but syncs no earlier write.
+            if path in self.contents:
+                self.faults.append(f"a direct commit to {path} before its earlier bytes")
+            self._begins(f"a commit to {path}")
         elif call in WRITES:
             # SQLite truncates a WAL after a full checkpoint. Only a purge needs that to be durable.
             if call != "ftruncate" or not (self.in_sequence and path.name.endswith("-wal")):

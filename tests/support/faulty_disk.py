@@ -1,6 +1,6 @@
 """Makes the disk of one process hang, crawl or fail while it runs, with a preloaded library.
 
-    hung_syncs      fsync and fdatasync block
+    hung_syncs      fsync, fdatasync and synchronous writes block
     hung_writes     the writes of SQLite block
     slow_syncs      each sync takes `seconds` longer
     failing_writes  writes to the journal's WAL fail with EIO

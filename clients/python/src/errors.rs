@@ -82,7 +82,7 @@ pub(crate) fn from_client(error: &ClientError, stream: Option<&str>) -> PyErr {
         ClientError::Api(error) => return from_api(error),
         ClientError::Http(error) => kind_of_status(error.status()),
         ClientError::InvalidUrl { .. } | ClientError::DotSegment(_) => Kind::InvalidRequestError,
-        ClientError::StreamIdMismatch { .. } => Kind::NotReplayableError,
+        ClientError::StreamIdMismatch { .. } | ClientError::Overrun { .. } => Kind::NotReplayableError,
         ClientError::PublisherMarkMismatch(_) => Kind::ConflictError,
         ClientError::Closed(close) => match close.kind {
             DecodedCloseReason::AccessDenied => Kind::AccessDeniedError,
@@ -97,7 +97,11 @@ pub(crate) fn from_client(error: &ClientError, stream: Option<&str>) -> PyErr {
         _ if error.is_retryable() => Kind::UnavailableError,
         _ => Kind::StreamcastError,
     };
-    let details = if let ClientError::Closed(close) = error { json::deserialize(&close.reason).ok() } else { None };
+    let details = match error {
+        ClientError::Closed(close) => json::deserialize(&close.reason).ok(),
+        ClientError::Overrun { missed } => Some(serde_json::json!({"missed": missed})),
+        _ => None,
+    };
     let message = stream.map_or_else(|| error.to_string(), |stream| format!("{stream}: {error}"));
     raise(kind, message, &error.code_text().unwrap_or_default(), details.unwrap_or_default())
 }

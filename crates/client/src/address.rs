@@ -1,6 +1,6 @@
 //! Stream URLs, `ws[s]://[user:password@]host[:port]/name[?query]`, and the request targets built from them
 //! (docs/reference/protocol.md#urls-and-parameters). On a Unix socket the form is
-//! `ws+unix://[user:password@]/path/of/socket:/name[?query]`.
+//! `ws+unix://[user:password@]/path/of/socket:/name[?query]`. The scheme `shm` adds shared memory to that.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -14,6 +14,15 @@ use crate::error::ClientError;
 pub(crate) const PAGE_ROWS: u32 = 10_000;
 
 const ARROW_PARAMETER: &str = "format=arrow";
+
+const SHARED_MEMORY_PARAMETER: &str = "shared_memory";
+
+/// The way in which a subscriber waits for rows in shared memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RingWait {
+    Sleep,
+    Spin,
+}
 
 /// Reason why a stream URL or broker URL is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
@@ -63,6 +72,8 @@ pub struct StreamAddress {
     origin: Url,
     /// Unix socket that takes the place of the host and port.
     socket: Option<PathBuf>,
+    /// Set if live rows and published frames pass through shared memory.
+    pub(crate) shared_memory: Option<RingWait>,
     /// Percent-decoded `user:password`.
     credentials: Option<String>,
     /// Bearer token, which takes precedence over user and password.
@@ -96,12 +107,13 @@ impl StreamAddress {
     /// Parses a stream URL.
     ///
     /// # Errors
-    /// [`ClientError::InvalidUrl`] if `uri` is not a valid `ws://`, `wss://` or `ws+unix://` URL.
+    /// [`ClientError::InvalidUrl`] if `uri` is not a valid `ws://`, `wss://`, `ws+unix://` or `shm://` URL.
     pub fn parse(uri: &str) -> Result<Self, ClientError> {
         let parsed = match uri.split_once("://") {
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("ws") => Self::parse_after_scheme("http", rest),
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("wss") => Self::parse_after_scheme("https", rest),
             Some((scheme, rest)) if cfg!(unix) && scheme.eq_ignore_ascii_case("ws+unix") => Self::parse_unix(rest),
+            Some(("shm", rest)) if cfg!(target_os = "linux") => Self::parse_shared_memory(rest),
             _ => Err(UrlError::StreamScheme),
         };
         parsed.map_err(|reason| invalid_url(uri, reason))
@@ -112,6 +124,7 @@ impl StreamAddress {
         let parsed = match url.split_once("://") {
             Some((scheme @ ("http" | "https"), rest)) => Self::parse_after_scheme(scheme, rest),
             Some(("http+unix", rest)) if cfg!(unix) => Self::parse_unix(rest),
+            Some(("shm", rest)) if cfg!(target_os = "linux") => Self::parse_shared_memory(rest),
             _ => Err(UrlError::BrokerScheme),
         };
         let address = parsed.map_err(|reason| invalid_url(url, reason))?;
@@ -127,6 +140,18 @@ impl StreamAddress {
         }
         let address = Self::parse_after_scheme("http", &format!("{userinfo}localhost{target}"))?;
         Ok(address.with_socket(Path::new(&percent_decode(path.as_bytes(), false))))
+    }
+
+    /// Parses the part after `shm://`. The parameter `busy_poll` is for the client.
+    fn parse_shared_memory(rest: &str) -> Result<Self, UrlError> {
+        let has_stream = |before: &str| before.find('/').is_some_and(|start| before[start..].contains(':'));
+        let mut address = match rest.split_once('?') {
+            Some((socket, query)) if !has_stream(socket) => Self::parse_unix(&format!("{socket}:/?{query}"))?,
+            _ => Self::parse_unix(rest)?,
+        };
+        let spins = address.query.extract_if(.., |parameter| parameter == "busy_poll").count() > 0;
+        address.shared_memory = Some(if spins { RingWait::Spin } else { RingWait::Sleep });
+        Ok(address)
     }
 
     /// Connects to the Unix socket at `path` instead of the host and port.
@@ -157,6 +182,7 @@ impl StreamAddress {
         let mut address = Self {
             origin,
             socket: None,
+            shared_memory: None,
             credentials: userinfo.map(decode_credentials),
             token: None,
             prefix: String::new(),
@@ -300,7 +326,8 @@ impl StreamAddress {
 
     /// Builds the request target of a multiplexed connection to the broker.
     pub(crate) fn multiplex_target(&self) -> String {
-        format!("{}/?multiplex", self.prefix)
+        let shared_memory = self.shared_memory.map(|_| format!("&{SHARED_MEMORY_PARAMETER}"));
+        format!("{}/?multiplex{}", self.prefix, shared_memory.unwrap_or_default())
     }
 
     /// Returns the range parameters that still apply when a read continues at an offset.
@@ -336,7 +363,8 @@ impl StreamAddress {
     }
 
     fn target(&self, added: impl IntoIterator<Item = Option<String>>) -> String {
-        let parts: Vec<String> = self.query.iter().cloned().chain(added.into_iter().flatten()).collect();
+        let added = added.into_iter().chain([self.shared_memory.map(|_| SHARED_MEMORY_PARAMETER.to_owned())]);
+        let parts: Vec<String> = self.query.iter().cloned().chain(added.flatten()).collect();
         let separator = if parts.is_empty() { "" } else { "?" };
         format!("{}{}{separator}{}", self.prefix, self.path, parts.join("&"))
     }
@@ -353,7 +381,8 @@ impl fmt::Display for StreamAddress {
     /// Formats the URL without credentials and query, for use in messages.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(socket) = &self.socket {
-            return write!(f, "ws+unix://{}:{}{}", socket.display(), self.prefix, self.path);
+            let scheme = if self.shared_memory.is_some() { "shm" } else { "ws+unix" };
+            return write!(f, "{scheme}://{}:{}{}", socket.display(), self.prefix, self.path);
         }
         let scheme = if self.is_secure() { "wss" } else { "ws" };
         write!(f, "{scheme}://{}{}{}", self.host_header(), self.prefix, self.path)

@@ -64,7 +64,8 @@ impl Client {
 
     /// Configures a client for `SCHEME://[user:password@]host[:port][/prefix]`. The scheme is `ws` or `http`, or with
     /// TLS `wss` or `https`. The prefix is for a broker that is served below a path. A Unix socket is given as
-    /// `ws+unix:///path/of/socket`.
+    /// `ws+unix:///path/of/socket`. With `shm:///path/of/socket`, rows pass through shared memory, and with `?busy_poll`
+    /// after that, subscribers spin instead of sleeping (docs/guides/shared-memory.md).
     pub fn builder(url: &str) -> ClientBuilder {
         let url = url.strip_prefix("ws").map_or_else(|| url.to_owned(), |rest| format!("http{rest}"));
         ClientBuilder {

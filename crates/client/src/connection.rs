@@ -19,6 +19,8 @@ use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 
 use crate::address::{StreamAddress, UrlError};
 use crate::error::{ClientError, HttpStatusError};
+#[cfg(target_os = "linux")]
+use crate::shared_memory::lanes::RingLanes;
 use crate::tls::TlsTrustStore;
 use crate::transport::{BrokerSocket, TcpSendProgress};
 
@@ -58,15 +60,33 @@ impl Default for ConnectionOptions {
     }
 }
 
+/// Size of the WebSocket's read buffer, which tungstenite zeroes before every read.
+const READ_BUFFER_BYTES: usize = 64 << 10;
+
 /// The payload of a WebSocket data message.
+#[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only Linux has rings"))]
 pub(crate) enum DataFrame {
     Text(Utf8Bytes),
     Binary(Bytes),
+    /// The subscription has ended, because it missed this many messages in its ring.
+    Overrun(u64),
 }
 
-/// An open WebSocket connection to the broker.
+/// An open connection to the broker.
 pub(super) struct BrokerConnection {
+    link: WebSocketLink,
+    /// Whether the greeting names a stream with offsets.
+    is_durable: bool,
+    /// Set if the subscriptions may get their rows through shared memory.
+    #[cfg(target_os = "linux")]
+    rings: Option<RingLanes>,
+}
+
+/// The WebSocket of a connection.
+pub(crate) struct WebSocketLink {
     socket: WebSocketStream<BrokerSocket>,
+    /// Whether the last read found no whole frame.
+    is_drained: bool,
     /// Frames waiting to be written to the socket. The publish window bounds their number.
     outbox: VecDeque<Message>,
     /// Whether the WebSocket may hold output that it has not written to the socket.
@@ -93,8 +113,9 @@ impl BrokerConnection {
             .map_err(|_| ClientError::TimedOut { operation: "connecting to the broker", after })??;
         let timer = Box::pin(sleep(options.ping_interval));
         let options = options.clone();
-        let mut connection = Self {
+        let link = WebSocketLink {
             socket,
+            is_drained: false,
             outbox: VecDeque::new(),
             needs_flush: false,
             options,
@@ -102,21 +123,39 @@ impl BrokerConnection {
             send_progress: TcpSendProgress::default(),
             timer,
         };
+        let mut connection = Self {
+            link,
+            is_durable: false,
+            #[cfg(target_os = "linux")]
+            rings: address.shared_memory.map(RingLanes::new),
+        };
         let first = connection.next().await?;
         let greeting = GreetingFrame::parse(&first)?;
+        connection.is_durable = greeting.end_offset.is_some();
         Ok((connection, greeting))
+    }
+
+    /// Makes a publisher's frames pass through shared memory, if the broker has offered that.
+    pub(crate) fn use_pipe(&mut self) {
+        #[cfg(target_os = "linux")]
+        if let Some(socket) = self.link.socket.get_mut().rings() {
+            socket.use_pipe();
+            self.rings = None;
+        }
     }
 
     /// Queues a text frame. It is written while [`BrokerConnection::next`] is being polled.
     pub(crate) fn queue(&mut self, text: String) {
-        self.outbox.push_back(Message::text(text));
+        self.link.queue(text);
     }
 
     /// Receives the next data frame as text. See [`BrokerConnection::next_frame`].
+    #[inline]
     pub(crate) async fn next(&mut self) -> Result<Utf8Bytes, ClientError> {
         match self.next_frame().await? {
             DataFrame::Text(text) => Ok(text),
             DataFrame::Binary(bytes) => decode_utf8(bytes),
+            DataFrame::Overrun(missed) => Err(ClientError::overrun(missed, self.is_durable)),
         }
     }
 
@@ -128,16 +167,41 @@ impl BrokerConnection {
     /// Closes the connection with code 1000, and waits up to `close_timeout` for the broker's close frame.
     pub(crate) async fn close(mut self) {
         let reason = CloseFrame { code: CloseCode::Normal, reason: Utf8Bytes::default() };
-        self.outbox.push_back(Message::Close(Some(reason)));
-        let limit = self.options.close_timeout;
+        self.link.outbox.push_back(Message::Close(Some(reason)));
+        let limit = self.link.options.close_timeout;
         // Ignore errors and timeouts of the close handshake, because the connection is dropped either way.
-        let _ = timeout(limit, async { while self.next_frame().await.is_ok() {} }).await;
+        let _ = timeout(limit, async { while poll_fn(|cx| self.link.poll_next(cx)).await.is_ok() {} }).await;
+    }
+
+    #[inline]
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<DataFrame, ClientError>> {
+        #[cfg(target_os = "linux")]
+        if let Some(rings) = &mut self.rings {
+            return rings.poll_next(&mut self.link, cx);
+        }
+        self.link.poll_next(cx)
+    }
+}
+
+impl WebSocketLink {
+    pub(crate) fn queue(&mut self, text: String) {
+        self.outbox.push_back(Message::text(text));
+    }
+
+    /// Returns the oldest file that the broker has passed.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn take_file(&mut self) -> Option<std::os::fd::OwnedFd> {
+        self.socket.get_mut().rings()?.files.pop_front()
     }
 
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<DataFrame, ClientError>> {
         loop {
             self.write(cx)?;
-            match Pin::new(&mut self.socket).poll_next(cx) {
+            // Even a read that has to wait costs a microsecond.
+            let is_idle = self.is_drained && !self.socket.get_ref().may_have_input(cx);
+            let polled = if is_idle { Poll::Pending } else { Pin::new(&mut self.socket).poll_next(cx) };
+            self.is_drained = polled.is_pending();
+            match polled {
                 Poll::Ready(None) => {
                     return Poll::Ready(Err(ClientError::ConnectionLost("ended without a close frame".to_owned())));
                 }
@@ -233,7 +297,8 @@ async fn upgrade(
         request.headers_mut().insert(RUN_HEADER, value);
     }
     let limit = Some(options.max_message_bytes);
-    let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
+    let config =
+        WebSocketConfig::default().read_buffer_size(READ_BUFFER_BYTES).max_message_size(limit).max_frame_size(limit);
     match client_async_with_config(request, socket, Some(config)).await {
         Ok((socket, _)) => Ok(socket),
         Err(Error::Http(response)) => Err(HttpStatusError::from_status(response.status().as_u16()).into()),
@@ -242,7 +307,8 @@ async fn upgrade(
 }
 
 /// Decodes the payload of a binary frame, which carries the same UTF-8 JSON as a text frame.
-fn decode_utf8(bytes: Bytes) -> Result<Utf8Bytes, ClientError> {
+#[inline]
+pub(crate) fn decode_utf8(bytes: Bytes) -> Result<Utf8Bytes, ClientError> {
     Utf8Bytes::try_from(bytes).map_err(|_| ClientError::Protocol("a binary frame is not UTF-8".to_owned()))
 }
 

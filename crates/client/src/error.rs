@@ -71,6 +71,20 @@ pub enum ClientError {
     #[error("connection lost: {0}")]
     #[diagnostic(code(connection_lost))]
     ConnectionLost(String),
+    /// Error: a subscriber of a live-only stream was so slow that rows in shared memory were overwritten.
+    #[error("the subscriber fell behind and missed {missed} messages of a live-only stream")]
+    #[diagnostic(code(subscriber_overrun), help("Read faster, use a filter, or make the stream durable."))]
+    Overrun {
+        /// Number of messages from the first that was missed to the newest. A JSON message is one row.
+        missed: u64,
+    },
+    /// Error: the subscriber did not get the file of a ring in shared memory, or cannot use it.
+    #[error("cannot use shared memory: {0}")]
+    #[diagnostic(
+        code(shared_memory_failed),
+        help("Check the client's limit on open files. Behind a proxy, use ws+unix:// instead of shm://.")
+    )]
+    SharedMemory(io::Error),
     /// Error: the broker closed the connection with a WebSocket close frame.
     #[error("{0}")]
     #[diagnostic(transparent)]
@@ -122,6 +136,14 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// Returns the error of a subscriber that has `missed` messages in a ring. On a durable stream it resumes by replay.
+    pub(crate) fn overrun(missed: u64, is_durable: bool) -> Self {
+        match is_durable {
+            true => Self::ConnectionLost("unread rows in shared memory were overwritten or withdrawn".to_owned()),
+            false => Self::Overrun { missed },
+        }
+    }
+
     /// Returns whether reconnecting after a delay can succeed (docs/reference/protocol.md#close-codes).
     #[must_use]
     pub fn is_retryable(&self) -> bool {
@@ -142,6 +164,8 @@ impl ClientError {
             | Self::DotSegment(_)
             | Self::Tls { .. }
             | Self::NotHttp
+            | Self::Overrun { .. }
+            | Self::SharedMemory(_)
             | Self::Decode(_)
             | Self::Protocol(_)
             | Self::CatchUpStalled(_)

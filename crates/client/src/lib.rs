@@ -52,6 +52,8 @@ mod feed;
 #[cfg(feature = "history")]
 mod history;
 mod publish;
+#[cfg(target_os = "linux")]
+mod shared_memory;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 mod store;
 mod subscribe;

@@ -13,6 +13,8 @@ use tokio_rustls::client::TlsStream;
 
 use crate::address::StreamAddress;
 use crate::error::ClientError;
+#[cfg(target_os = "linux")]
+use crate::shared_memory::socket::RingSocket;
 use crate::tls::{TlsError, TlsTrustStore};
 
 /// A connection to the broker that records the time of its last read.
@@ -44,6 +46,8 @@ enum MaybeTlsStream {
     Tls(Box<TlsStream<TcpStream>>),
     #[cfg(unix)]
     Unix(tokio::net::UnixStream),
+    #[cfg(target_os = "linux")]
+    Rings(RingSocket),
 }
 
 impl BrokerSocket {
@@ -53,6 +57,10 @@ impl BrokerSocket {
         #[cfg(unix)]
         if let Some(path) = address.unix_socket() {
             let socket = tokio::net::UnixStream::connect(path).await.map_err(connect_error)?;
+            #[cfg(target_os = "linux")]
+            if address.shared_memory.is_some() {
+                return Ok(Self { socket: MaybeTlsStream::Rings(RingSocket::new(socket)), last_read: Instant::now() });
+            }
             return Ok(Self { socket: MaybeTlsStream::Unix(socket), last_read: Instant::now() });
         }
         let (host, port) = address.host_and_port();
@@ -74,6 +82,24 @@ impl BrokerSocket {
         }
     }
 
+    /// Returns the socket if it takes rings in shared memory.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn rings(&mut self) -> Option<&mut RingSocket> {
+        if let MaybeTlsStream::Rings(socket) = &mut self.socket { Some(socket) } else { None }
+    }
+
+    /// Returns `false` if a read would have to wait, in which case `cx` is woken by input.
+    pub(crate) fn may_have_input(&self, cx: &mut Context<'_>) -> bool {
+        match &self.socket {
+            MaybeTlsStream::Plain(socket) => socket.poll_read_ready(cx).is_ready(),
+            MaybeTlsStream::Tls(_) => true,
+            #[cfg(unix)]
+            MaybeTlsStream::Unix(socket) => socket.poll_read_ready(cx).is_ready(),
+            #[cfg(target_os = "linux")]
+            MaybeTlsStream::Rings(socket) => socket.stream.poll_read_ready(cx).is_ready(),
+        }
+    }
+
     /// Returns all zero, because `TCP_INFO` is unavailable.
     #[cfg(not(target_os = "linux"))]
     pub(crate) fn send_progress(&self) -> TcpSendProgress {
@@ -88,7 +114,7 @@ impl BrokerSocket {
         let socket = match &self.socket {
             MaybeTlsStream::Plain(socket) => socket,
             MaybeTlsStream::Tls(socket) => socket.get_ref().0,
-            MaybeTlsStream::Unix(_) => return TcpSendProgress::default(),
+            MaybeTlsStream::Unix(_) | MaybeTlsStream::Rings(_) => return TcpSendProgress::default(),
         };
         // SAFETY: `tcp_info` consists of integers only, so all-zero bytes are a valid value.
         let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
@@ -119,6 +145,8 @@ impl AsyncRead for BrokerSocket {
             MaybeTlsStream::Tls(socket) => Pin::new(socket).poll_read(cx, buf),
             #[cfg(unix)]
             MaybeTlsStream::Unix(socket) => Pin::new(socket).poll_read(cx, buf),
+            #[cfg(target_os = "linux")]
+            MaybeTlsStream::Rings(socket) => socket.poll_read(cx, buf),
         };
         read.map_ok(|()| this.last_read = Instant::now())
     }
@@ -142,6 +170,8 @@ impl AsyncWrite for BrokerSocket {
             MaybeTlsStream::Tls(socket) => Pin::new(socket).poll_write(cx, buf),
             #[cfg(unix)]
             MaybeTlsStream::Unix(socket) => Pin::new(socket).poll_write(cx, buf),
+            #[cfg(target_os = "linux")]
+            MaybeTlsStream::Rings(socket) => socket.poll_write(cx, buf),
         };
         written.map(|written| ignore_disconnect(written, buf.len()))
     }
@@ -152,6 +182,8 @@ impl AsyncWrite for BrokerSocket {
             MaybeTlsStream::Tls(socket) => Pin::new(socket).poll_flush(cx),
             #[cfg(unix)]
             MaybeTlsStream::Unix(socket) => Pin::new(socket).poll_flush(cx),
+            #[cfg(target_os = "linux")]
+            MaybeTlsStream::Rings(_) => Poll::Ready(Ok(())),
         };
         flushed.map(|flushed| ignore_disconnect(flushed, ()))
     }
@@ -162,6 +194,8 @@ impl AsyncWrite for BrokerSocket {
             MaybeTlsStream::Tls(socket) => Pin::new(socket).poll_shutdown(cx),
             #[cfg(unix)]
             MaybeTlsStream::Unix(socket) => Pin::new(socket).poll_shutdown(cx),
+            #[cfg(target_os = "linux")]
+            MaybeTlsStream::Rings(socket) => Pin::new(&mut socket.stream).poll_shutdown(cx),
         }
     }
 }

@@ -80,7 +80,7 @@ pub use loopback::is_loopback_authority;
 pub use redact::redact_secrets;
 pub use row::encode::{RowEncodeError, push_canonical_row};
 pub use row::fast_path::member_order::MemberOrder;
-pub use row::index::RowFieldIndex;
+pub use row::index::{RowFieldIndex, find_member};
 pub use row::node::{BigInteger, JsonNode, JsonObjectIter, JsonValueView};
 pub use s3_uri::{InvalidS3Location, check_bucket_name, check_object_key, is_s3_uri, split_s3_uri};
 pub use schema::{
@@ -120,7 +120,7 @@ pub use wire::MAX_SQL_BYTES;
 pub use wire::batch::RowBatch;
 pub use wire::close::decode::{DecodedCloseReason, NotReplayableReason, ReceivedCloseFrame};
 pub use wire::close::{MAX_CLOSE_REASON_BYTES, WebSocketCloseReason};
-pub use wire::control::{CONTROL_SUBPROTOCOL, ControlMessage, ErasureNotice, Notices};
+pub use wire::control::{CONTROL_SUBPROTOCOL, ControlMessage, ErasureNotice, Notices, OPCODE_DETACH, RingNotice};
 pub use wire::error::FrameDecodeError;
 pub use wire::greeting::{
     BorrowedGreetingFrame, GreetingFrame, HEARTBEAT_MESSAGE, MULTIPLEX_GREETING, PublisherResumePosition,

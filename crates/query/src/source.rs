@@ -114,6 +114,11 @@ pub trait RowPageReader: Send + Sync {
     /// [`QueryError::Read`] if the rows cannot be read. Unavailable rows must be an error, never a gap.
     async fn read_page(&self, offsets: Range<i64>) -> Result<RowPage, QueryError>;
 
+    /// Whether every offset that is not [erased](StreamSnapshot::erased) has a row. Such rows can be counted unread.
+    fn is_dense(&self) -> bool {
+        false
+    }
+
     /// Returns an offset below which all rows of `offsets` have a stamp before `ts_us`. A tight bound speeds up queries
     /// on recent rows; `offsets.start` is always correct.
     ///

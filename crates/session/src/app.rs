@@ -281,6 +281,9 @@ impl PubSubSessionHandler {
             return Err(self.stop_reason());
         }
         let target = parsed.map_err(|bad| WebSocketCloseReason::BadRequest { detail: bad.detail })?;
+        if target.shared_memory && !target.publish && !self.channels.contains(id) {
+            engine.allow_rings(id);
+        }
         if target.multiplex {
             self.begin_carrier(engine, id, target.heartbeat_s);
             return Ok(());

@@ -139,6 +139,7 @@ impl PubSubSessionHandler {
                     }
                     _ => self.close(engine, conn, &WebSocketCloseReason::ClosedByOperator),
                 }
+                engine.retire_stale_rings();
                 _ = reply.send(summary);
             }
             ConnectionQuery::Backlog { stream, reply } => {

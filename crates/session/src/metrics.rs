@@ -50,6 +50,7 @@ impl PubSubSessionHandler {
         counters.feed_bytes.store((engine.backlog_bytes() + self.conflated_bytes) as i64, Relaxed);
         counters.filter_bytes.store(self.filter_budget.used_bytes() as i64, Relaxed);
         counters.epoll_shards.store(engine.uses_epoll().into(), Relaxed);
+        counters.ring_users.store(engine.ring_users() as i64, Relaxed);
         counters.feeds.store(engine.feeds() as i64, Relaxed);
         counters.loop_iterations_total.store(totals.loop_iterations_total, Relaxed);
         counters.tls_shard_connections.store(totals.tls_shard_connections as i64, Relaxed);

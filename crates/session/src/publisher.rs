@@ -178,13 +178,16 @@ impl PubSubSessionHandler {
         engine: &mut PubSubShardEngine,
         id: ConnId,
         stream: Arc<ServedStream>,
-        RequestTarget { publisher, format, heartbeat_s, .. }: RequestTarget,
+        RequestTarget { publisher, format, heartbeat_s, shared_memory, .. }: RequestTarget,
         run: PublisherProcessIdentity,
     ) -> Result<(), WebSocketCloseReason> {
         if publisher.is_some() && !(stream.settings.exactly_once && stream.durable()) {
             return Err(WebSocketCloseReason::ExactlyOnceUnavailable);
         }
         let arrow = self.hubs[stream.index as usize].arrow_format(format, None)?;
+        if shared_memory && self.handover.position(id).is_none() {
+            engine.offer_publish_ring(id);
+        }
         stream.shared.publishers.fetch_add(1, Relaxed);
         let publisher: Option<Arc<str>> = publisher.map(Into::into);
         let session = PublisherSession {

@@ -186,6 +186,8 @@ pub struct ShardCounters {
     pub tls_shard_connections: AtomicI64,
     /// Open connections that use kTLS.
     pub tls_kernel_connections: AtomicI64,
+    /// Subscriptions and publishers that use a ring in shared memory.
+    pub ring_users: AtomicI64,
     /// 1 if the shard runs on epoll, 0 on io_uring.
     pub epoll_shards: AtomicI64,
 }

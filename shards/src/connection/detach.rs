@@ -30,13 +30,14 @@ impl<S> ShardEngine<S> {
         connections.map(|(index, conn)| ConnId { index: index as u32, generation: conn.generation }).collect()
     }
 
-    /// Returns whether another process could continue this WebSocket: it is open in both directions, and has neither
-    /// TLS nor compression state.
+    /// Returns whether another process could continue this WebSocket: it is open in both directions, and has no TLS
+    /// state, compression state or pipe.
     #[must_use]
     pub fn is_transferable(&self, id: ConnId) -> bool {
         self.conn(id).is_some_and(|conn| {
             let is_open = conn.phase == ConnectionPhase::Open && conn.peer_close.is_none() && !conn.discards_input;
-            is_open && conn.final_chunks.is_none() && conn.tls.is_none() && conn.ktls.is_none() && !conn.accepts_deflate
+            let is_plain = conn.tls.is_none() && conn.ktls.is_none() && !conn.accepts_deflate;
+            is_open && is_plain && conn.final_chunks.is_none() && conn.publish_ring.is_none()
         })
     }
 

@@ -12,6 +12,8 @@ use crate::connection::limit::ActiveConnection;
 use crate::fanout::channel::{Carrier, Channel};
 use crate::fanout::slow_start::TcpSlowStartGracePeriod;
 use crate::meter::MemoryUsageGuard;
+use crate::shared_memory::mirror::RingSubscriber;
+use crate::shared_memory::publisher::PublishRing;
 use crate::tls::cipher::UserspaceTlsConnection;
 use crate::tls::ktls::KtlsKeyUsage;
 use crate::websocket::decoder::WebSocketDecoder;
@@ -182,6 +184,10 @@ pub(crate) struct Connection<S> {
     pub(crate) grace: Option<TcpSlowStartGracePeriod>,
     /// The peer negotiated permessage-deflate.
     pub(crate) accepts_deflate: bool,
+    /// Set if the peer can read feeds from shared memory.
+    pub(crate) ring_subscriber: Option<Box<RingSubscriber>>,
+    /// Set if the peer was offered a pipe in shared memory for its input.
+    pub(crate) publish_ring: Option<Box<PublishRing>>,
 }
 
 impl<S> Connection<S> {
@@ -248,6 +254,8 @@ impl<S> Connection<S> {
             subscription: None,
             grace: None,
             accepts_deflate: false,
+            ring_subscriber: None,
+            publish_ring: None,
         }
     }
 

@@ -13,7 +13,7 @@ use streamcast_proto::{ControlMessage, OPCODE_TEXT, push_close_frame, push_frame
 use super::flush::MAX_SEND_BYTES;
 use crate::connection::chunk::OutputQueueEntry;
 use crate::connection::state::{ConnId, Connection, ConnectionPhase, DisconnectCause};
-use crate::engine::{BLOCKED, HELD, LISTED, ShardEngine};
+use crate::engine::{ATTACHED, BLOCKED, HELD, LISTED, ShardEngine};
 use crate::net::batch_sender::MAX_BATCH_SENDS;
 
 /// The state of a connection that has channels.
@@ -33,7 +33,7 @@ pub(crate) struct Carrier {
 #[derive(Debug)]
 pub(crate) struct Channel {
     pub(crate) carrier: ConnId,
-    number: u32,
+    pub(crate) number: u32,
     /// Whether the channel is in [`Carrier::ready`].
     is_listed: bool,
     taken_bytes: u64,
@@ -60,6 +60,7 @@ impl<S> ShardEngine<S> {
         (channel.phase, channel.blocked, channel.peer) = (ConnectionPhase::Open, conn.blocked, conn.peer.clone());
         channel.channel = Some(Box::new(Channel { carrier, number, is_listed: false, taken_bytes: 0 }));
         channel.session = Some(session);
+        channel.ring_subscriber = conn.ring_subscriber.is_some().then(Box::default);
         let id = ConnId { index: self.conns.insert(channel) as u32, generation };
         self.conn_mut(carrier)?.carrier.get_or_insert_default().channels.push(id);
         self.channels += 1;
@@ -73,6 +74,7 @@ impl<S> ShardEngine<S> {
         let channel = conn.channel.as_mut()?;
         (conn.generation, channel.is_listed) = (renewed.generation, false);
         let carrier = channel.carrier;
+        conn.ring_subscriber.iter_mut().for_each(|subscriber| subscriber.is_listed = false);
         *self.carrier_mut(carrier)?.channels.iter_mut().find(|other| **other == id)? = renewed;
         self.schedule_send(renewed);
         Some(renewed)
@@ -182,7 +184,7 @@ impl<S> ShardEngine<S> {
             let feed = &mut self.feeds[index as usize];
             let slot = &mut feed.slots[slot as usize];
             slot.flags &= !LISTED;
-            if slot.flags & HELD == 0 && conn.out.is_empty() {
+            if slot.flags & (HELD | ATTACHED) == 0 && conn.out.is_empty() {
                 let room_bytes = limit_bytes.saturating_sub(frames.len()).max(1) as u64;
                 let end = feed.ring.boundary_after(slot.position.saturating_add(room_bytes).min(feed.ring.end()));
                 while slot.position < end

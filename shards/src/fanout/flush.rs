@@ -75,6 +75,7 @@ impl<S> ShardEngine<S> {
     /// Sends for a loop iteration that started at `since`. Feeds get at least as much time as the iteration has used so
     /// far; otherwise they would fill faster than they drain.
     pub(crate) fn send_phase(&mut self, since: Instant, shared: Option<&ShardWriterYieldFlags>) -> std::io::Result<()> {
+        self.write_rings();
         if self.is_fan_out_short() {
             for _ in 0..self.ready_feeds.len() {
                 let _is_late = self.run_next_pass(since, shared)?;

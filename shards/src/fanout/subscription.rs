@@ -28,7 +28,8 @@ impl<S> ShardEngine<S> {
     pub(crate) fn drop_feed(&mut self, feed: u32) -> bool {
         match self.feeds.get(feed as usize) {
             Some(found) if found.slots.is_empty() && found.deflate_feed.is_none() => {
-                if found.scheduled {
+                self.retire_ring(feed);
+                if self.feeds[feed as usize].scheduled {
                     self.ready_feeds.retain(|listed| *listed != feed);
                     self.delayed_feeds.retain(|resting| *resting != feed);
                 }
@@ -90,6 +91,8 @@ impl<S> ShardEngine<S> {
             position: found.ring.end(),
             counted_frames: found.ring.frames_total(),
         });
+        let position = found.ring.end();
+        self.on_feed_joined(id, position);
     }
 
     /// Ends a subscriber's replay and starts sending its feed. If the subscriber was dropped during the replay, queues
@@ -154,6 +157,7 @@ impl<S> ShardEngine<S> {
 
     /// Removes a connection from its feed, if any. The caller is responsible for completing a partially sent frame.
     pub(crate) fn unsubscribe(&mut self, id: ConnId) {
+        self.detach_from_ring(id, true);
         let Some((feed, slot)) = self.conn_mut(id).and_then(|conn| conn.subscription.take()) else { return };
         let found = &mut self.feeds[feed as usize];
         self.counters.delivered_frames_total += found.slots.swap_remove(slot as usize).count_delivered(&found.ring);

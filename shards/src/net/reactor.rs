@@ -41,6 +41,11 @@ pub(crate) enum ReactorEvent {
         /// Whether the io_uring read poll stays registered after this event.
         still_armed: bool,
     },
+    /// A publisher's pipe in shared memory has input. The shard finds these itself.
+    RingReadable {
+        /// Connection that has the pipe.
+        id: ConnId,
+    },
     /// A full socket may accept data again.
     Writable {
         /// Connection that became writable.

@@ -109,6 +109,10 @@ struct UnsealedPages {
 
 #[async_trait]
 impl RowPageReader for UnsealedPages {
+    fn is_dense(&self) -> bool {
+        true
+    }
+
     async fn read_page(&self, offsets: Range<i64>) -> Result<RowPage, QueryError> {
         let (stream, rows) = (self.stream.clone(), Arc::clone(&self.rows));
         run_blocking(move || {

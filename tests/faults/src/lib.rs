@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// The kind of system call into which a fault is injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FaultyCall {
-    /// `write` or `pwrite64`.
+    /// `write`, `pwrite64` or `pwritev2`.
     Write,
-    /// `fsync` or `fdatasync`.
+    /// `fsync`, `fdatasync`, or the sync of a `pwritev2` with `RWF_DSYNC`, which then has written its bytes.
     Sync,
     /// `sync_file_range` with `SYNC_FILE_RANGE_WAIT_BEFORE`.
     WaitWriteback,
@@ -151,6 +151,33 @@ unsafe extern "C" fn pwrite64(fd: libc::c_int, bytes: *const libc::c_void, count
         // SAFETY: the kernel has just read `written` bytes from this buffer.
         let bytes = unsafe { std::slice::from_raw_parts(bytes.cast::<u8>(), written as usize) };
         power::record_write(&path, offset as usize, bytes);
+    }
+    written
+}
+
+/// The journal passes one buffer. `RWF_DSYNC` makes that durable, but no earlier write.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn pwritev2(
+    fd: libc::c_int,
+    buffers: *const libc::iovec,
+    count: libc::c_int,
+    offset: i64,
+    flags: libc::c_int,
+) -> isize {
+    if should_fail(FaultyCall::Write, fd) {
+        return -1;
+    }
+    // SAFETY: as with libc's `pwritev2`, the caller guarantees `count` readable buffers.
+    let written = unsafe { libc::syscall(libc::SYS_pwritev2, fd, buffers, count, offset, 0, flags) as isize };
+    let (Some(path), 1, 1..) = (path_of(fd), count, written) else { return written };
+    // SAFETY: the kernel has just read `written` bytes from the only buffer.
+    let bytes = unsafe { std::slice::from_raw_parts((*buffers).iov_base.cast::<u8>(), written as usize) };
+    power::record_write(&path, offset as usize, bytes);
+    if flags & libc::RWF_DSYNC != 0 {
+        if should_fail(FaultyCall::Sync, fd) {
+            return -1;
+        }
+        power::record_synced_write(&path, offset as usize, bytes);
     }
     written
 }
@@ -308,6 +335,16 @@ pub mod power {
 
     pub(super) fn record_write(path: &Path, offset: usize, bytes: &[u8]) {
         with_file(path, |file| file.changes.push(UnsyncedChange::Write(offset, bytes.to_vec())));
+    }
+
+    /// Makes the last write durable. It stays among the changes only if earlier ones could overwrite it.
+    pub(super) fn record_synced_write(path: &Path, offset: usize, bytes: &[u8]) {
+        with_file(path, |file| {
+            apply(&mut file.synced, &UnsyncedChange::Write(offset, bytes.to_vec()));
+            if file.changes.len() == 1 {
+                file.changes.clear();
+            }
+        });
     }
 
     pub(super) fn record_truncate(path: &Path, length: usize) {

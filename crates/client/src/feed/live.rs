@@ -402,6 +402,7 @@ impl Feed {
         self.buffered_bytes += match &frame {
             DataFrame::Text(text) => text.len(),
             DataFrame::Binary(bytes) => bytes.len(),
+            DataFrame::Overrun(_) => 0,
         };
         if let DataFrame::Text(text) = &frame
             && !text.starts_with(['[', '{'])
@@ -414,9 +415,15 @@ impl Feed {
         let (source, position, was_unsettled) = (Arc::clone(&member.source), member.next, member.is_unsettled());
         let handled = match frame {
             DataFrame::Text(text) if text.starts_with('[') => {
-                let row = RowFrame::parse(text)?;
+                let row = RowFrame::parse_trusted(text)?;
                 let extent = (1, row.offset, row.offset);
                 member.on_rows(FeedEvent::Row(source, row), extent, out)
+            }
+            DataFrame::Overrun(missed) => {
+                let error = ClientError::overrun(missed, member.next.is_some());
+                member.end_attempt();
+                self.retry_or_fail(id, error);
+                Ok(())
             }
             DataFrame::Text(text) if text.starts_with(r#"{"streamcast":"#) => {
                 member.on_greeting(GreetingFrame::parse(&text)?, out)
@@ -531,8 +538,7 @@ impl Feed {
     fn on_closed(&mut self, id: u32, close: ReceivedCloseFrame) {
         let Some(member) = self.members.get_mut(&id) else { return };
         let (source, is_matched) = (Arc::clone(&member.source), member.source.subscription.0 != id);
-        member.backoff.record_uptime(member.greeted.take().map_or(Duration::ZERO, |at| at.elapsed()));
-        member.phase = Phase::Waiting(None);
+        member.end_attempt();
         self.has_requests = true;
         match &close.kind {
             _ if close.code == NORMAL_CLOSURE => {
@@ -555,7 +561,14 @@ impl Feed {
             _ => {}
         }
         member.is_missing = matches!(close.kind, DecodedCloseReason::NoSuchStream(_));
-        let error = ClientError::from(close);
+        self.retry_or_fail(id, close.into());
+    }
+
+    /// Requests a subscription again after the broker has ended it, unless `error` is permanent.
+    fn retry_or_fail(&mut self, id: u32, error: ClientError) {
+        let Some(member) = self.members.get_mut(&id) else { return };
+        let source = Arc::clone(&member.source);
+        self.has_requests = true;
         let is_retryable = error.is_retryable() || member.is_known && error.is_retryable_after_connect();
         let Some(delay) = member.backoff.next_delay(std::time::Instant::now()).filter(|_| is_retryable) else {
             self.fail(id, error);

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use streamcast_proto::{
     CompiledFilter, ControlMessage, GreetingFrame, KeyChange, MultiplexOperation, ReceivedCloseFrame,
@@ -192,6 +193,12 @@ impl Member {
         self.snapshot = Some(Snapshot { remaining_rows, end_offset, filter: None, events: Vec::new() });
         self.release_complete_snapshot(out);
         Ok(())
+    }
+
+    /// Records that the broker has ended the subscription.
+    pub(super) fn end_attempt(&mut self) {
+        self.backoff.record_uptime(self.greeted.take().map_or(Duration::ZERO, |at| at.elapsed()));
+        self.phase = Phase::Waiting(None);
     }
 
     /// Handles an event with `count` rows, whose offsets are `first` to `last`.

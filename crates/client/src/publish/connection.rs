@@ -26,7 +26,8 @@ impl PublisherConnection {
         options: &ConnectionOptions,
         id: Option<&str>,
     ) -> Result<Self, ClientError> {
-        let (connection, greeting) = BrokerConnection::open(address, &address.publish_target(id), options).await?;
+        let (mut connection, greeting) = BrokerConnection::open(address, &address.publish_target(id), options).await?;
+        connection.use_pipe();
         if id.is_some() && greeting.publisher.is_none() {
             return Err(ClientError::Protocol(
                 "the greeting has no mark, so the broker does not support exactly-once".to_owned(),

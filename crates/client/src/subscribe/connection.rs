@@ -57,7 +57,7 @@ impl SubscriberConnection {
     /// # Errors
     /// [`ClientError`] if the connection ends, a frame is malformed or offsets do not increase.
     pub async fn next(&mut self) -> Result<RowFrame, ClientError> {
-        let row = RowFrame::parse(self.connection.next().await?)?;
+        let row = RowFrame::parse_trusted(self.connection.next().await?)?;
         self.check_order(row.offset)?;
         Ok(row)
     }
@@ -79,11 +79,17 @@ impl SubscriberConnection {
     /// Receives the next batch of a subscription with `format=arrow`. Cancel-safe.
     #[cfg(feature = "arrow")]
     pub(super) async fn next_batch(&mut self) -> Result<super::arrow::ArrowFrame, ClientError> {
-        let frame = super::arrow::ArrowFrame::parse(self.connection.next_frame().await?)?;
+        let frame = match self.connection.next_frame().await? {
+            crate::connection::DataFrame::Overrun(missed) => {
+                return Err(ClientError::overrun(missed, self.greeting.end_offset.is_some()));
+            }
+            frame => super::arrow::ArrowFrame::parse(frame)?,
+        };
         frame.offsets().try_for_each(|offset| self.check_order(offset))?;
         Ok(frame)
     }
 
+    #[inline]
     fn check_order(&mut self, offset: Option<u64>) -> Result<(), ClientError> {
         if let (Some(last), Some(offset)) = (self.last_offset, offset)
             && offset <= last

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use arrow::array::RecordBatch;
-use streamcast_proto::EventTimeWindow;
+use streamcast_proto::{CompiledFilter, EventTimeWindow};
 
 /// A [`RowArchive`] could not be read. The message is passed on to the replay that needed the rows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
@@ -28,6 +28,18 @@ pub trait RowVisitor {
     /// The event times of the wanted rows. The archive may pass the offsets of other rows to [`RowVisitor::skip`].
     fn time_window(&self) -> Option<&EventTimeWindow> {
         None
+    }
+
+    /// The filter that the wanted rows match, unless the next row would end the read. The archive may pass the offsets of
+    /// other rows to [`RowVisitor::reject`].
+    fn predicate(&self) -> Option<&CompiledFilter> {
+        None
+    }
+
+    /// Receives consecutive offsets whose rows were read and fail the predicate. Returns false to end the read before
+    /// them.
+    fn reject(&mut self, _offsets: Range<i64>) -> bool {
+        true
     }
 
     /// Receives offsets whose rows are all outside the window. Returns false to end the read before them.

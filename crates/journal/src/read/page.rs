@@ -426,6 +426,20 @@ impl<E: PageEncoder> RowVisitor for ReplayPageBuilder<'_, E> {
         self.query.filter?.time_window()
     }
 
+    fn predicate(&self) -> Option<&streamcast_proto::CompiledFilter> {
+        self.query.filter.filter(|_| self.has_capacity())?.predicate()
+    }
+
+    fn reject(&mut self, offsets: Range<i64>) -> bool {
+        let continues = self.has_capacity() && self.skip_to(offsets.start);
+        if continues {
+            self.next = offsets.end;
+            self.scanned_rows += offsets.end.abs_diff(offsets.start);
+            throttle();
+        }
+        continues
+    }
+
     fn skip(&mut self, offsets: Range<i64>) -> bool {
         let continues = self.has_capacity() && self.skip_to(offsets.start);
         if continues {

@@ -2,7 +2,7 @@
 //!
 //! | Shim | Connections | Purpose |
 //! |---|---|---|
-//! | [`wal_coalescing`] | writer | Merges the WAL writes of a transaction, and commits with `fdatasync`. |
+//! | [`wal_coalescing`] | writer | Merges the WAL writes of a transaction, and commits with `fdatasync` or a [`direct_commit`]. |
 //! | [`read_ahead`] | readers | Reads sequential pages in larger chunks. |
 //! | [`checkpoint_io`] | checkpointer | Merges checkpoint I/O and starts writeback early. |
 //! | [`wal_index`] | all | Protects the `-shm` file against full disks and failed syncs. |
@@ -12,6 +12,7 @@
 
 mod checkpoint_buffer;
 pub(crate) mod checkpoint_io;
+mod direct_commit;
 pub(crate) mod fatal;
 pub(crate) mod read_ahead;
 pub(crate) mod shim;

@@ -107,6 +107,9 @@ unsafe extern "C" fn lock(file: *mut ffi::sqlite3_file, first: c_int, count: c_i
     let code = unsafe { (calls.lock)(file, first, count, flags) };
     read_ahead.is_locked = code == ffi::SQLITE_OK && flags == ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_SHARED;
     (read_ahead.valid_bytes, read_ahead.run_bytes) = (0, 0);
+    if read_ahead.is_locked {
+        super::direct_commit::record_read();
+    }
     code
 }
 

@@ -10,6 +10,9 @@
 //! other connections only after that sync.
 
 use std::ffi::{CStr, c_int, c_void};
+use std::fs::File;
+use std::mem::ManuallyDrop;
+use std::os::fd::{BorrowedFd, FromRawFd as _};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
@@ -17,6 +20,7 @@ use rusqlite::ffi;
 use streamcast_sys::record_writer_io;
 
 use super::checkpoint_buffer::FRAME_HEADER_BYTES;
+use super::direct_commit::DirectWal;
 use super::shim::{DefaultVfsIoMethods, VfsFileShim};
 use super::{checkpoint_io, fatal, shim, truncation_guard, wal_index};
 
@@ -59,6 +63,9 @@ struct WalWriteBuffer {
     descriptor: Option<c_int>,
     /// Whether SQLite has synced the file since it was opened.
     was_synced: bool,
+    /// Whether the page cache may hold writes that are not durable.
+    is_dirty: bool,
+    direct: Option<DirectWal>,
 }
 
 impl Default for WalWriteBuffer {
@@ -70,7 +77,40 @@ impl Default for WalWriteBuffer {
             next_check: Instant::now(),
             descriptor: None,
             was_synced: false,
+            is_dirty: true,
+            direct: None,
         }
+    }
+}
+
+impl WalWriteBuffer {
+    fn before_buffered_write(&mut self) {
+        self.is_dirty = true;
+        self.direct.iter_mut().for_each(DirectWal::forget);
+    }
+
+    /// Makes the buffered frames durable with a direct write, if they are a whole, small commit. Returns `None` if they
+    /// are still to be written.
+    fn commit_directly(&mut self) -> Option<c_int> {
+        let (direct, descriptor) = self.direct.as_mut().zip(self.descriptor)?;
+        // The WAL's own header, at offset 0, is no frame.
+        if !direct.is_suitable(&self.bytes) || self.is_dirty || self.header_gap.is_some() || self.offset == 0 {
+            return None;
+        }
+        // SAFETY: the descriptor stays open until SQLite closes the file, and `ManuallyDrop` leaves it open.
+        let wal = ManuallyDrop::new(unsafe { File::from_raw_fd(descriptor) });
+        let code = match direct.commit(&wal, self.offset as u64, &self.bytes).map_err(|error| error.raw_os_error()) {
+            Ok(()) => ffi::SQLITE_OK,
+            // The buffered write reports a lack of space or a truncated file in SQLite's terms.
+            Err(None | Some(libc::ENOSPC | libc::EDQUOT | libc::EFBIG)) => return None,
+            Err(Some(libc::EINVAL | libc::ENOSYS | libc::EOPNOTSUPP | libc::EPERM)) => {
+                self.direct = None;
+                return None;
+            }
+            Err(_) => ffi::SQLITE_IOERR_FSYNC,
+        };
+        self.bytes.clear();
+        Some(progressed(code))
     }
 }
 
@@ -96,6 +136,7 @@ unsafe fn on_open(file: *mut ffi::sqlite3_file, name: ffi::sqlite3_filename, fla
             && let Some((_, buffer)) = WAL_SHIM.state(file)
         {
             buffer.descriptor = checkpoint_io::verified_descriptor(file, name);
+            buffer.direct = buffer.descriptor.and_then(|wal| DirectWal::open(BorrowedFd::borrow_raw(wal)));
         }
     }
 }
@@ -125,6 +166,9 @@ impl<'a> BufferedWalFile<'a> {
     /// Writes the buffered WAL frames to the file. The buffer is emptied even on failure, because SQLite then rewrites
     /// the frames or aborts the transaction.
     fn flush(&mut self) -> c_int {
+        if !self.buffer.bytes.is_empty() {
+            self.buffer.before_buffered_write();
+        }
         let (until, from) =
             self.buffer.header_gap.take().map_or((0, 0), |header_gap| (header_gap, header_gap + HEADER_BYTES));
         let code = match self.write_through(&self.buffer.bytes[..until], self.buffer.offset) {
@@ -163,6 +207,7 @@ impl<'a> BufferedWalFile<'a> {
             self.buffer.offset = start;
         }
         if length > MAX_WRITE_BYTES {
+            self.buffer.before_buffered_write();
             return self.write_through(bytes, offset);
         }
         if header_bytes > 0 {
@@ -200,7 +245,9 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, length: i64) -> c_in
     // SAFETY: SQLite calls this method only for WALs on which `on_open` installed the shim.
     let Some(mut wal) = (unsafe { BufferedWalFile::of(file) }) else { return ffi::SQLITE_IOERR_TRUNCATE };
     // SAFETY: SQLite's arguments are forwarded unchanged.
-    wal.flush_then(|calls, file| unsafe { (calls.truncate)(file, length) })
+    let code = wal.flush_then(|calls, file| unsafe { (calls.truncate)(file, length) });
+    wal.buffer.before_buffered_write();
+    code
 }
 
 unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
@@ -212,7 +259,8 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     // To keep commits cheap, check only periodically whether the WAL file was truncated externally. A sync with an
     // empty write buffer, which normally precedes a checkpoint, always checks.
     let is_check_due = wal.buffer.bytes.is_empty() || now >= wal.buffer.next_check;
-    let code = wal.flush();
+    let direct = wal.buffer.commit_directly();
+    let code = direct.unwrap_or_else(|| wal.flush());
     if code != ffi::SQLITE_OK {
         return code;
     }
@@ -221,11 +269,15 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
         // SAFETY: the file is an open WAL.
         unsafe { truncation_guard::check(file) };
     }
+    if direct.is_some() {
+        return code;
+    }
     // SQLite uses the slower `fsync` unless it was compiled with `HAVE_FDATASYNC`, which a dependent crate's build does
     // not set. The first sync is left to SQLite, because it also syncs the directory.
     if let Some(descriptor) = wal.buffer.descriptor.filter(|_| wal.buffer.was_synced) {
         // SAFETY: `fdatasync` takes no pointers, and the descriptor stays open until SQLite closes the file.
         let is_synced = unsafe { libc::fdatasync(descriptor) } == 0;
+        wal.buffer.is_dirty = !is_synced;
         return progressed(if is_synced { ffi::SQLITE_OK } else { ffi::SQLITE_IOERR_FSYNC });
     }
     // SAFETY: the file is an open WAL, and SQLite's arguments are forwarded unchanged.

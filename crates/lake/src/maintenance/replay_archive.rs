@@ -439,6 +439,14 @@ impl RowArchive for ParquetReplayReader {
                         continue;
                     }
                 }
+                if let Some(filter) = visit.predicate().filter(|_| cursor.renames.is_none())
+                    && let Some(rejected) = cursor.rows.skip_rejected(filter, until.min(cursor.end).min(run_end))
+                {
+                    cursor.next = rejected.end;
+                    if !visit.reject(rejected) {
+                        return Ok(());
+                    }
+                }
                 let Some(row) = cursor.rows.peek().map_err(coded)? else { break };
                 let offset = row.offset;
                 if offset >= cursor.end {

@@ -226,6 +226,15 @@ impl CompiledFilter {
         self.terms.iter().all(matches) && self.is_in_window(row)
     }
 
+    /// Returns the position of a column of `schema`, and a test of its canonical JSON that every matching row passes.
+    #[must_use]
+    pub fn column_test(&self, schema: &Schema) -> Option<(usize, impl Fn(&[u8]) -> bool)> {
+        let (term, columns) = (self.terms.first()?, schema.columns());
+        let key = term.path.top_level_key().filter(|_| !schema.is_any_object())?;
+        let position = columns.iter().position(|column| column.key_prefix()[1..].strip_suffix(b":") == Some(key))?;
+        Some((position, move |value: &[u8]| term.matches(Some(value))))
+    }
+
     #[inline]
     fn is_in_window(&self, row: &[u8]) -> bool {
         self.window.as_ref().is_none_or(|window| window.contains(row))

@@ -7,6 +7,9 @@ use crate::schema::Schema;
 /// A row's keys are sorted for binary search once both the number of keys and the number of lookups exceed this limit.
 const LINEAR_SEARCH_LIMIT: usize = 32;
 
+/// Bytes of a string that are searched for its end one by one.
+const SHORT_STRING_BYTES: usize = 12;
+
 /// Half-open byte range within a row.
 type ByteSpan = (u32, u32);
 
@@ -118,6 +121,13 @@ impl RowFieldIndex {
     }
 }
 
+/// Returns the JSON text of a top-level value of a canonical row. `key` is its name as canonical JSON.
+#[inline]
+#[must_use]
+pub fn find_member<'r>(row: &'r [u8], key: &[u8]) -> Option<&'r [u8]> {
+    members(row).find(|(name, _)| *name == key).map(|(_, value)| value)
+}
+
 /// Lazily iterates over the top-level keys and values of a canonical row.
 #[inline]
 pub(crate) fn members(row: &[u8]) -> impl Iterator<Item = RawJsonKeyValue<'_>> {
@@ -148,6 +158,13 @@ fn slice(row: &[u8], (start, end): ByteSpan) -> &[u8] {
 #[inline]
 pub(crate) fn string_end(row: &[u8], at: usize) -> usize {
     let mut at = at + 1;
+    // Most keys and values are too short for a vectorized search to pay.
+    let is_special = |byte: &u8| matches!(byte, b'"' | b'\\');
+    if let Some(found) = row.get(at..).and_then(|rest| rest.iter().take(SHORT_STRING_BYTES).position(is_special))
+        && row[at + found] == b'"'
+    {
+        return at + found + 1;
+    }
     while let Some(found) = row.get(at..).and_then(|rest| memchr::memchr2(b'"', b'\\', rest)) {
         at += found;
         if row[at] == b'"' {

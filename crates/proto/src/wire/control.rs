@@ -56,6 +56,24 @@ pub struct ErasureNotice {
     pub erased: Vec<(u64, u64)>,
 }
 
+/// The place at which a subscriber continues in a ring (docs/internals/shared-memory.md).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingNotice {
+    /// The subscription of a multiplexed connection. The notice needs no selector.
+    pub id: Option<u32>,
+    /// Whether the ring's file comes with the notice. Otherwise the ring is the subscription's previous one.
+    pub file: bool,
+    /// The position of the first byte to read.
+    pub position: u64,
+    /// The number of messages before that position.
+    pub messages: u64,
+    /// The payload of the [`OPCODE_DETACH`] frame after which the rows continue on the socket.
+    pub ticket: u64,
+}
+
+/// Opcode of the frame in a ring that returns one reader to its socket, or all of them if it has no payload.
+pub const OPCODE_DETACH: u8 = 11;
+
 /// A message whose member `control` names its kind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "control", rename_all = "snake_case")]
@@ -101,6 +119,8 @@ pub enum ControlMessage {
         /// The close reason likewise.
         reason: String,
     },
+    /// The rows that follow are in a ring in shared memory.
+    Ring(RingNotice),
     /// A message of a later version.
     #[serde(other)]
     Unknown,

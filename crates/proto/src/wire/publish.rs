@@ -153,6 +153,20 @@ impl PublishFrameParser {
             Some(frame) => frame,
             None => self.parse_simd(schema, mode, payload).unwrap_or_else(|| parse_strict(schema, mode, payload))?,
         };
+        self.check(schema, frame)
+    }
+
+    /// Like [`Self::parse`] for a plain frame, but returns `None` unless all its rows are valid and in or near canonical
+    /// form. It needs no buffers of the frame's size.
+    pub fn copy(&mut self, schema: &Schema, payload: &[u8]) -> Option<RowBatch> {
+        let copied =
+            copy_rows(schema, PublishFrameFormat::Plain, payload, (&mut self.order, &mut self.reorder_buffers));
+        self.reorder_buffers.limit_capacity(MAX_RETAINED_FRAME_BYTES);
+        self.check(Some(schema), copied?).ok().map(|frame| frame.rows)
+    }
+
+    /// Checks the size and the constraints of canonical rows.
+    fn check(&self, schema: Option<&Schema>, frame: PublishFrame) -> Result<PublishFrame, PublishFrameError> {
         if check_row_size(frame.rows.body.len(), self.max_row_bytes).is_err() {
             for (index, row) in frame.rows.iter().enumerate() {
                 check_row_size(row.len(), self.max_row_bytes).map_err(|error| match frame.rows.count() {

@@ -175,6 +175,23 @@ pub fn frame_bytes_below(frames: &[u8], offset: i64) -> usize {
     frame::iter_frames(frames).take_while(is_below).map(<[u8]>::len).sum()
 }
 
+/// Splits off `null` or a number of up to 18 digits, and the comma after it.
+#[inline]
+fn split_number(text: &[u8]) -> Option<(Option<u64>, &[u8])> {
+    if let Some(rest) = text.strip_prefix(b"null,") {
+        return Some((None, rest));
+    }
+    let mut number = 0;
+    for (index, byte) in text.iter().enumerate().take(19) {
+        match byte {
+            b'0'..=b'9' => number = 10 * number + u64::from(byte - b'0'),
+            b',' if index > 0 => return Some((Some(number), &text[index + 1..])),
+            _ => break,
+        }
+    }
+    None
+}
+
 /// A row frame as decoded by a client. The row's JSON stays in the frame's buffer `B`, without a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DecodedRow<B> {
@@ -211,6 +228,23 @@ impl<B: AsRef<str>> DecodedRow<B> {
         Ok(Self { offset, ts, frame, row })
     }
 
+    /// Like [`Self::parse`], but relies on the broker's validation of the row if the frame has the usual envelope.
+    ///
+    /// # Errors
+    /// As [`Self::parse`].
+    #[inline]
+    pub fn parse_trusted(frame: B) -> Result<Self, FrameDecodeError> {
+        let text = frame.as_ref().as_bytes();
+        let envelope = || {
+            let (offset, rest) = split_number(text.strip_prefix(b"[")?)?;
+            let (ts, rest) = split_number(rest)?;
+            (rest.starts_with(b"{") && rest.ends_with(b"}]")).then(|| (offset, ts, text.len() - rest.len()))
+        };
+        let Some((offset, ts, start)) = envelope() else { return Self::parse(frame) };
+        let row = start..text.len() - 1;
+        Ok(Self { offset, ts: ts.map(u64::cast_signed), frame, row })
+    }
+
     /// Returns the frame as received, `[offset,ts,row]`.
     #[must_use]
     pub fn frame(&self) -> &str {
@@ -238,6 +272,7 @@ mod tests {
         assert_eq!((row_of_frame(&out), timestamp_of_frame(&out)), (row.as_bytes(), ts_us));
         let decoded = DecodedRow::parse(str::from_utf8(frame::frame_payload(&out)).unwrap()).unwrap();
         assert_eq!((decoded.offset, decoded.ts, decoded.json()), (offset.map(i64::unsigned_abs), Some(ts_us), row));
+        assert_eq!(DecodedRow::parse_trusted(decoded.frame()).unwrap(), decoded);
         String::from_utf8(frame::frame_payload(&out).to_vec()).unwrap()
     }
 

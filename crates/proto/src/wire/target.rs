@@ -87,6 +87,8 @@ pub struct RequestTarget {
     pub notices: Notices,
     /// Whether the connection carries many subscriptions. It then names no stream.
     pub multiplex: bool,
+    /// Whether the client can use rings in shared memory.
+    pub shared_memory: bool,
 }
 
 /// Error for an invalid request target, answered with close code 4400. Includes the stream name and action, which
@@ -136,7 +138,7 @@ pub(super) fn parse_parameters(
     match parameters.check().and_then(|checked| Ok((checked, rest()?))) {
         Ok(((offset, filter, conflate), (range, heartbeat_s, notices))) => {
             let skips_backfills = parameters.backfills.is_some();
-            let QueryParameters { columns, progress, publisher, multiplex, .. } = parameters;
+            let QueryParameters { columns, progress, publisher, multiplex, shared_memory, .. } = parameters;
             Ok(RequestTarget {
                 name,
                 offset,
@@ -152,6 +154,7 @@ pub(super) fn parse_parameters(
                 publisher,
                 notices,
                 multiplex,
+                shared_memory,
             })
         }
         Err(detail) => Err(InvalidRequestTarget { detail, name, publish }),
@@ -208,6 +211,7 @@ struct QueryParameters {
     /// Every value of `control`, because the subprotocol adds one.
     control: Vec<String>,
     multiplex: bool,
+    shared_memory: bool,
     /// Whether there is a parameter that a multiplexed connection does not take.
     concerns_one_stream: bool,
     unknown: Vec<String>,
@@ -221,9 +225,10 @@ impl QueryParameters {
         let mut parameters = QueryParameters::default();
         for (key, value) in pairs {
             let value = Some(value);
-            parameters.concerns_one_stream |= !matches!(key.as_str(), "multiplex" | "heartbeat_s");
+            parameters.concerns_one_stream |= !matches!(key.as_str(), "multiplex" | "heartbeat_s" | "shared_memory");
             match key.as_str() {
                 "multiplex" => parameters.multiplex = true,
+                "shared_memory" => parameters.shared_memory = true,
                 "control" => parameters.control.extend(value),
                 "offset" => parameters.offset = value,
                 "where" => parameters.filter = value,

@@ -51,12 +51,16 @@ pub(super) fn write_json_rows(batch: &RecordBatch, is_first: bool, out: &mut Vec
 
 pub(super) fn write_ndjson_rows(batch: &RecordBatch, out: &mut Vec<u8>) -> Result<(), ArrowError> {
     let mut encoders = column_encoders(batch)?;
+    let mut prefixes = Vec::new();
+    for (index, field) in batch.schema_ref().fields().iter().enumerate() {
+        let prefix: &mut Vec<u8> = prefixes.push_mut(Vec::from_iter((index > 0).then_some(b',')));
+        push_string(prefix, field.name());
+        prefix.push(b':');
+    }
     for row in 0..batch.num_rows() {
         out.push(b'{');
-        for (index, (encoder, field)) in encoders.iter_mut().zip(batch.schema_ref().fields()).enumerate() {
-            out.extend((index > 0).then_some(b','));
-            push_string(out, field.name());
-            out.push(b':');
+        for (encoder, prefix) in encoders.iter_mut().zip(&prefixes) {
+            out.extend_from_slice(prefix);
             push_json_value(out, encoder, row);
         }
         out.extend_from_slice(b"}\n");
@@ -68,13 +72,15 @@ pub(super) fn write_ndjson_rows(batch: &RecordBatch, out: &mut Vec<u8>) -> Resul
 /// are JSON.
 fn for_each_cell(batch: &RecordBatch, mut visit: impl FnMut(usize, Option<&[u8]>)) -> Result<(), ArrowError> {
     let (mut encoders, mut json) = (column_encoders(batch)?, Vec::new());
+    let strings: Vec<_> =
+        batch.columns().iter().map(|it| (it.as_string_opt::<i32>(), it.as_string_opt::<i64>())).collect();
     for row in 0..batch.num_rows() {
-        for (index, (encoder, array)) in encoders.iter_mut().zip(batch.columns()).enumerate() {
+        for (index, (encoder, (strings, large_strings))) in encoders.iter_mut().zip(&strings).enumerate() {
             if encoder.is_null(row) {
                 visit(index, None);
-            } else if let Some(strings) = array.as_string_opt::<i32>() {
+            } else if let Some(strings) = strings {
                 visit(index, Some(strings.value(row).as_bytes()));
-            } else if let Some(strings) = array.as_string_opt::<i64>() {
+            } else if let Some(strings) = large_strings {
                 visit(index, Some(strings.value(row).as_bytes()));
             } else {
                 json.clear();
@@ -116,7 +122,9 @@ impl CsvWriter {
         // Spreadsheets may also split at semicolons and tabs, which would let a formula begin inside a cell.
         // Readers trim the spaces around an unquoted cell, and take `\N` for null.
         let is_quoted = matches!(cell, [] | [b' ', ..] | [.., b' '] | b"\\N")
-            || cell.iter().any(|byte| b",;\t\"\r\n".contains(byte));
+            || cell
+                .iter()
+                .fold(false, |found, byte| found | matches!(byte, b',' | b';' | b'\t' | b'"' | b'\r' | b'\n'));
         if is_quoted {
             out.push(b'"');
         }

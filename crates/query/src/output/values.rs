@@ -4,11 +4,15 @@ use std::io::Write as _;
 use std::sync::{Arc, LazyLock};
 
 use arrow::array::{Array, AsArray as _, RecordBatch};
-use arrow::datatypes::{DataType, FieldRef, Float32Type, Float64Type, TimeUnit};
+use arrow::datatypes::{
+    DataType, Decimal128Type, FieldRef, Float32Type, Float64Type, TimeUnit, TimestampMicrosecondType,
+    TimestampNanosecondType,
+};
 use arrow::error::ArrowError;
 use arrow::json::writer::{Encoder, EncoderFactory, EncoderOptions, NullableEncoder, make_encoder};
 use arrow::util::display::{ArrayFormatter, FormatOptions};
 use streamcast_proto::json::push_f64;
+use streamcast_proto::{TIMESTAMP_RANGE_MICROS, write_decimal, write_timestamp};
 
 static OPTIONS: LazyLock<EncoderOptions> =
     LazyLock::new(|| EncoderOptions::default().with_explicit_nulls(true).with_encoder_factory(Arc::new(ValueEncoders)));
@@ -36,12 +40,28 @@ impl EncoderFactory for ValueEncoders {
             Ok::<_, ArrowError>(encoder(move |row, out| drop(write!(out, "\"{}\"", formatter.value(row)))))
         };
         let encoder = match array.data_type() {
+            DataType::Timestamp(unit @ (TimeUnit::Microsecond | TimeUnit::Nanosecond), zone)
+                if let Some(encoder) = utc_timestamps(array, *unit, zone.as_deref()) =>
+            {
+                encoder
+            }
+            DataType::Decimal128(_, scale @ 0..) => {
+                let values = array.as_primitive::<Decimal128Type>();
+                encoder(move |row, out| {
+                    out.push(b'"');
+                    write_decimal(out, values.value(row), scale.cast_unsigned());
+                    out.push(b'"');
+                })
+            }
             DataType::Timestamp(TimeUnit::Nanosecond, None) => quoted(Some("%Y-%m-%dT%H:%M:%S%.9f"))?,
             DataType::Timestamp(_, None) => quoted(Some("%Y-%m-%dT%H:%M:%S%.6f"))?,
             DataType::Timestamp(TimeUnit::Nanosecond, _) => quoted(Some("%Y-%m-%dT%H:%M:%S%.9fZ"))?,
             DataType::Timestamp(..) => quoted(Some("%Y-%m-%dT%H:%M:%S%.6fZ"))?,
             data_type if data_type.is_decimal() => quoted(None)?,
-            DataType::Float64 => encoder(|row, out| push_float(out, array.as_primitive::<Float64Type>().value(row))),
+            DataType::Float64 => {
+                let values = array.as_primitive::<Float64Type>();
+                encoder(|row, out| push_float(out, values.value(row)))
+            }
             DataType::Float32 => {
                 encoder(|row, out| push_float(out, array.as_primitive::<Float32Type>().value(row).into()))
             }
@@ -49,6 +69,28 @@ impl EncoderFactory for ValueEncoders {
         };
         Ok(Some(NullableEncoder::new(encoder, array.nulls().cloned())))
     }
+}
+
+/// Returns the rows' own printer for timestamps in UTC or without a zone, if their years have four digits. Arrow's
+/// parses its format for every value.
+fn utc_timestamps<'a>(array: &'a dyn Array, unit: TimeUnit, zone: Option<&str>) -> Option<Box<dyn Encoder + 'a>> {
+    let (values, per_micro) = match unit {
+        TimeUnit::Nanosecond => (array.as_primitive::<TimestampNanosecondType>().values(), 1000),
+        _ => (array.as_primitive::<TimestampMicrosecondType>().values(), 1),
+    };
+    let is_ordinary = per_micro > 1 || values.iter().all(|micros| TIMESTAMP_RANGE_MICROS.contains(micros));
+    let end: &[u8] = if zone.is_some() { b"Z\"" } else { b"\"" };
+    (is_ordinary && matches!(zone, None | Some("UTC" | "+00:00"))).then(|| {
+        encoder(move |row, out| {
+            out.push(b'"');
+            write_timestamp(out, values[row].div_euclid(per_micro));
+            out.pop();
+            if per_micro > 1 {
+                out.extend([100, 10, 1].map(|place| b'0' + (values[row].rem_euclid(1000) / place % 10) as u8));
+            }
+            out.extend_from_slice(end);
+        })
+    })
 }
 
 fn push_float(out: &mut Vec<u8>, value: f64) {

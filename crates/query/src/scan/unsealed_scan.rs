@@ -14,6 +14,9 @@ use super::file_scan::{MAX_BATCH_BYTES, MAX_BATCH_ROWS};
 use crate::error::QueryError;
 use crate::source::RowPage;
 
+/// Offsets per batch of a scan without columns.
+const COUNTED_ROWS: i64 = MAX_BATCH_ROWS as i64;
+
 /// An offset, a stamp and canonical JSON.
 type Row<'a> = (i64, i64, &'a [u8]);
 
@@ -32,6 +35,11 @@ async fn read_page(
     let Some(unsealed) = table.snapshot.logs[log].unsealed.as_ref().filter(|_| !offsets.is_empty()) else {
         return Ok(None);
     };
+    if scan.projection.columns.is_empty() && table.visibility.max_ts_us.is_none() && unsealed.reader.is_dense() {
+        let end = offsets.end.min(offsets.start + COUNTED_ROWS);
+        let batch = scan.batch(table.visibility.count(&(offsets.start..end)), None, |_| None);
+        return Ok(Some((vec![batch.map_err(|error| QueryError::read(&table.name, error))?], end..offsets.end)));
+    }
     let page = unsealed.reader.read_page(offsets.clone()).await?;
     if page.next_offset <= offsets.start {
         return Err(QueryError::read(&table.name, format!("no rows were returned at offset {}", offsets.start)));

@@ -37,6 +37,15 @@ impl RowVisibility {
         self.clamp(offsets) == *offsets && self.erased.get(next).is_none_or(|range| range.start >= offsets.end)
     }
 
+    /// Returns the number of visible offsets in `offsets`.
+    pub(super) fn count(&self, offsets: &Range<i64>) -> usize {
+        let Range { start, end } = self.clamp(offsets);
+        let erased = self.erased[self.erased.partition_point(|range| range.end <= start)..].iter();
+        let hidden =
+            erased.take_while(|range| range.start < end).map(|range| range.end.min(end) - range.start.max(start));
+        if start < end { (end - start - hidden.sum::<i64>()) as usize } else { 0 }
+    }
+
     pub(super) fn includes_offset(&self, offset: i64) -> bool {
         self.includes_offsets(&(offset..offset.saturating_add(1)))
     }

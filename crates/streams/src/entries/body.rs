@@ -75,6 +75,10 @@ pub(crate) fn parse_insert_partial(
                 if scanner.peek() != Some(b'[') {
                     return Err(RequestError::invalid("entries must be an array"));
                 }
+                if let Some(rows) = schema.and_then(|schema| copy_entries(scanner, schema, parser)) {
+                    entries = Some((rows, Vec::new()));
+                    return Ok(());
+                }
                 let mut entry_parser = InsertEntriesParser::new(body, schema, parser);
                 entry_parser.parse_array(scanner)?;
                 entries = Some(entry_parser.finish()?);
@@ -90,6 +94,19 @@ pub(crate) fn parse_insert_partial(
     let (rows, invalid) = entries.ok_or_else(|| RequestError::invalid("entries is missing"))?;
     insert.rows = rows;
     Ok((insert, invalid))
+}
+
+/// Takes the entries in one pass if they are flat, valid and near canonical form. Their array then ends at the body's
+/// last bracket, unless the idempotency key follows and has one.
+fn copy_entries(scanner: &mut JsonScanner<'_>, schema: &Schema, parser: &mut PublishFrameParser) -> Option<RowBatch> {
+    let is_flat = !schema.columns().iter().any(|column| column.kind.is_nested());
+    let array = &scanner.rest()[..=memchr::memrchr(b']', scanner.rest()).filter(|_| is_flat)?];
+    let rows = parser.copy(schema, array)?;
+    let fits = rows.count() <= MAX_ENTRIES && rows.body.len() <= MAX_STORED_BYTES;
+    (fits && rows.iter().all(|row| row.len() <= MAX_ENTRY_BYTES)).then(|| {
+        scanner.skip(array.len());
+        rows
+    })
 }
 
 /// Calls `visit` with the key of each member of the JSON object in `body`. `visit` must consume the member's value.

@@ -28,6 +28,16 @@ impl<'a> JsonScanner<'a> {
         Self { text, at: 0 }
     }
 
+    /// Returns the text that has not been consumed.
+    pub(super) fn rest(&self) -> &'a [u8] {
+        &self.text[self.at..]
+    }
+
+    /// Consumes the first `bytes` of [`Self::rest`].
+    pub(super) fn skip(&mut self, bytes: usize) {
+        self.at += bytes;
+    }
+
     fn fail<T>(&self, message: &'static str) -> Result<T, JsonSyntaxError> {
         Err(JsonSyntaxError { at: self.at, message })
     }

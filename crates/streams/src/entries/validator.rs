@@ -20,6 +20,7 @@ use streamcast_sys::BudgetReservation;
 
 use self::memory::ValidatorMemory;
 use self::pattern::CompiledRegexes;
+use self::shortcut::Condition;
 use super::body::InvalidEntries;
 use super::error::RequestError;
 use super::limits::{MAX_FAILURES, VALIDATOR_STACK_BYTES};
@@ -114,6 +115,7 @@ const INLINE_STEPS: u64 = 64 << 10;
 #[derive(Debug)]
 pub(crate) struct CelValidator {
     expression: IdedExpr,
+    shortcut: Option<Condition>,
     complexity: CelExpressionComplexity,
     patterns: Arc<CompiledRegexes>,
     /// The members of the entry that the expression names, each as a column and the fields below it.
@@ -189,6 +191,7 @@ impl CelValidator {
         };
         reservation.resize(source.len() + complexity.nodes as usize * NODE_BYTES + pattern::compiled_bytes(&patterns));
         Ok(Self {
+            shortcut: Condition::compile(&expression),
             expression,
             complexity,
             patterns: Arc::new(patterns),
@@ -260,7 +263,8 @@ impl CelValidator {
             }
             checked.err().map(|reason| FrameRefusal::InvalidRow { index, reason })
         };
-        pattern::with_patterns(&self.patterns, deadline, || rows.enumerate().rev().find_map(check))
+        let doubtful = rows.enumerate().filter(|(_, row)| self.needs_interpreter(row, schema));
+        pattern::with_patterns(&self.patterns, deadline, || doubtful.rev().find_map(check))
     }
 
     /// Builds the `Unprocessable` error for a batch whose `invalid` entries violate the schema, adding those of the
@@ -332,7 +336,7 @@ impl CelValidator {
     ) -> Result<(InvalidEntries, bool), RequestError> {
         let context = Context::with_env(Arc::clone(&ENVIRONMENT));
         let mut failures = Vec::new();
-        for (index, row) in rows.iter().enumerate() {
+        for (index, row) in rows.iter().enumerate().filter(|(_, row)| self.needs_interpreter(row, schema)) {
             let checked = self.check_row(&context, row, schema)?;
             // Check the deadline before the result, so that an evaluation that ran out of time is not reported as an
             // invalid entry.
@@ -348,6 +352,10 @@ impl CelValidator {
             }
         }
         Ok((failures, false))
+    }
+
+    fn needs_interpreter(&self, row: &[u8], schema: Option<&Schema>) -> bool {
+        !self.shortcut.as_ref().is_some_and(|shortcut| shortcut.accepts(row, schema))
     }
 
     /// Returns the verdict on one row, or fails if the memory to evaluate it is not available.
@@ -582,6 +590,7 @@ pub(crate) mod macros;
 pub(crate) mod memory;
 pub(crate) mod pattern;
 pub(crate) mod regex_cost;
+mod shortcut;
 #[cfg(test)]
 mod tests;
 pub(crate) mod timestamp;

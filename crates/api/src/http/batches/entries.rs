@@ -49,13 +49,13 @@ pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> Handler
     let rates = InsertRateLimits(request.caller.quota_account());
     rates.admit_body(body.1.len())?;
     let content_type = request.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    let ((permit, body), format) = match content_type.and_then(ResponseFormat::from_media_range) {
+    let (permit, body) = match content_type.and_then(ResponseFormat::from_media_range) {
         Some((ResponseFormat::Arrow, _)) => request.service.arrow_to_json(&stream, body).await?,
-        _ => (body, InsertBodyFormat::Json),
+        _ => body,
     };
     recheck.check(&stream.served.name)?;
     let publish_slots = request.service.reserve_publish_wait(&stream)?;
-    let body = (body, format);
+    let body = (body, InsertBodyFormat::Json);
     let (inserted, list) = request.service.insert(&stream, body, &rates, || recheck.check(&stream.served.name)).await?;
     drop(permit);
     stream.note_insert();

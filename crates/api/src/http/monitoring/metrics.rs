@@ -440,7 +440,7 @@ const SHARD_COUNTERS: [PrometheusMetricDescriptor<ShardCounters, AtomicU64>; 17]
     ),
 ];
 
-const SHARD_GAUGES: [PrometheusMetricDescriptor<ShardCounters, AtomicI64>; 11] = [
+const SHARD_GAUGES: [PrometheusMetricDescriptor<ShardCounters, AtomicI64>; 12] = [
     (
         "streamcast_connections",
         "Connections open on the shard, excluding those passed on to the HTTP server.",
@@ -453,6 +453,9 @@ const SHARD_GAUGES: [PrometheusMetricDescriptor<ShardCounters, AtomicI64>; 11] =
     ),
     ("streamcast_tls_kernel_connections", "Open TLS WebSocket connections that the kernel encrypts (kTLS).", |shard| {
         &shard.tls_kernel_connections
+    }),
+    ("streamcast_shared_memory_clients", "Subscriptions and publishers that use shared memory.", |shard| {
+        &shard.ring_users
     }),
     ("streamcast_epoll_shards", "1 if the shard runs on epoll, 0 on io_uring.", |shard| &shard.epoll_shards),
     ("streamcast_feeds", "Feeds on the shard. A feed is a buffer of live frames shared by subscribers.", |shard| {

@@ -7,16 +7,15 @@ use streamcast_columnar::PublishedArrowRows;
 use streamcast_proto::{PublishFrameError, truncate_detail};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::insert::InsertBodyFormat;
 use crate::ErrorKind;
 use crate::entries::error::RequestError;
-use crate::entries::limits::{MAX_BODY_BYTES, MAX_ENTRIES, MAX_ENTRY_BYTES};
+use crate::entries::limits::MAX_BODY_BYTES;
 use crate::entries::memory_budget::shrink_to;
 use crate::entries::service::{DurableStream, StreamService};
 
 impl StreamService {
-    /// Returns the rows of the IPC stream `body` as the body of an insert, with its memory reservation. That is JSON
-    /// lines, unless the stream has an idempotency key. The size limits of a JSON insert apply.
+    /// Returns the rows of the IPC stream `body` as the body of a JSON insert, with its memory reservation. The size
+    /// limits of such an insert apply.
     ///
     /// # Errors
     /// `Invalid` for an invalid stream, `Unprocessable` if its columns or values do not fit, `TooLarge` above a limit,
@@ -25,7 +24,7 @@ impl StreamService {
         &self,
         stream: &Arc<DurableStream>,
         (permit, body): (Option<OwnedSemaphorePermit>, Bytes),
-    ) -> Result<((Option<OwnedSemaphorePermit>, Bytes), InsertBodyFormat), RequestError> {
+    ) -> Result<(Option<OwnedSemaphorePermit>, Bytes), RequestError> {
         let format = stream.arrow_format(None)?;
         // A small body can expand, so the largest result is reserved. Holding two reservations could deadlock.
         drop(permit);
@@ -40,20 +39,14 @@ impl StreamService {
             if rows.first_seq.is_some() {
                 return Err(RequestError::invalid("streamcast.seq is only supported on WebSocket connections"));
             }
-            let mut lines = rows.ndjson.trim_ascii_end().split(|byte| *byte == b'\n').enumerate();
-            if rows.ndjson.len() > MAX_BODY_BYTES
-                || lines.any(|(index, line)| index >= MAX_ENTRIES || line.len() > MAX_ENTRY_BYTES)
-            {
-                return Err(RequestError::too_large(format!(
-                    "as JSON, the rows exceed {MAX_BODY_BYTES} bytes, {MAX_ENTRIES} entries or {MAX_ENTRY_BYTES} bytes \
-                     per entry"
-                )));
+            if rows.ndjson.len() > MAX_BODY_BYTES {
+                return Err(RequestError::too_large(format!("as JSON, the rows exceed {MAX_BODY_BYTES} bytes")));
             }
-            let Some(key) = &rows.idempotency_key else { return Ok((rows.ndjson, InsertBodyFormat::Ndjson)) };
+            let key = &rows.idempotency_key;
             let start = format!(r#"{{"idempotencyKey":{},"returnEntryIds":false,"entries":"#, serde_json::json!(key));
-            Ok(([start.as_bytes(), &rows.to_publish_frame(), b"}"].concat(), InsertBodyFormat::Json))
+            Ok([start.as_bytes(), &rows.to_publish_frame(), b"}"].concat())
         };
-        let (body, format) = self.run_blocking(convert).await?;
-        Ok(((shrink_to(permit, body.len()), body.into()), format))
+        let body = self.run_blocking(convert).await?;
+        Ok((shrink_to(permit, body.len()), body.into()))
     }
 }

@@ -1,9 +1,11 @@
 //! Reads a Parquet file as canonical JSON rows in offset order.
 
 use arrow::array::{AsArray as _, RecordBatch, StringArray, UInt32Array};
+use arrow::buffer::ScalarBuffer;
 use arrow::compute::take_record_batch;
 use arrow::datatypes::Int64Type;
 use streamcast_columnar::{ColumnJsonPrinter, TableLayout, catch_decode_panic};
+use streamcast_proto::CompiledFilter;
 use streamcast_sys::throttle;
 
 use super::ordered::{OffsetOrderedBatch, OrderedBatchReader};
@@ -46,6 +48,7 @@ pub struct ParquetRow<'a> {
 #[derive(Debug)]
 struct DecodedBatch {
     rows: RecordBatch,
+    offsets: ScalarBuffer<i64>,
     /// For a stream without a schema, the single string column that holds each row's JSON text.
     raw_json: Option<StringArray>,
     key_prefixes: Vec<Box<[u8]>>,
@@ -53,6 +56,8 @@ struct DecodedBatch {
     /// Row indices in offset order; `None` if the rows are already sorted.
     order: Option<Vec<u32>>,
     next: usize,
+    /// Number of rows that the next step prints, at most.
+    print_rows: usize,
 }
 
 /// Queue of rows already printed as JSON. Each entry is (offset, timestamp, end position in `text`).
@@ -191,6 +196,26 @@ impl ParquetRowReader {
         }
     }
 
+    /// Skips the next rows below `until` that fail `filter`'s test of one column, without printing the others. Returns
+    /// their offsets, which are consecutive.
+    pub fn skip_rejected(&mut self, filter: &CompiledFilter, until: i64) -> Option<std::ops::Range<i64>> {
+        let (batch, batches) = self.batch.as_mut().zip(self.batches.as_ref()).filter(|_| self.lines.is_empty())?;
+        let (column, passes) = filter.column_test(batches.file().layout().schema())?;
+        let (first, mut json) = (self.last_offset?.checked_add(1)?, Vec::new());
+        let mut passes = |position: usize| {
+            json.clear();
+            batch.printers[column].push(batch.row_at(position), &mut json);
+            passes(&json)
+        };
+        let end = batch.rows.num_rows().min(batch.next + PEEKED_BATCH_ROWS);
+        let candidates = (batch.next..end).zip(first..until.min(self.until));
+        let skipped = candidates.take_while(|(at, offset)| batch.offset_at(*at) == *offset && !passes(*at)).count();
+        let next = batch.next + skipped;
+        let wanted = (next..end).take(PRINT_STEP_ROWS).take_while(|position| passes(*position)).count();
+        (batch.next, batch.print_rows, self.last_offset) = (next, wanted.max(1), Some(first + skipped as i64 - 1));
+        (skipped > 0).then_some(first..first + skipped as i64)
+    }
+
     fn next_rows(&mut self) -> Result<Option<RecordBatch>, String> {
         let Some(batches) = &mut self.batches else { return Ok(None) };
         loop {
@@ -288,15 +313,21 @@ impl DecodedBatch {
             printers: printers.collect::<Result<_, _>>()?,
             key_prefixes: columns.iter().map(|column| column.key_prefix().into()).collect(),
             order: batch.order,
+            offsets: batch.rows.column(0).as_primitive::<Int64Type>().values().clone(),
             rows: batch.rows,
             next: 0,
+            print_rows: PRINT_STEP_ROWS,
         })
+    }
+
+    /// Index of the row at `position` in offset order.
+    fn row_at(&self, position: usize) -> usize {
+        self.order.as_ref().map_or(position, |order| order[position] as usize)
     }
 
     /// Offset of the row at `position` in offset order.
     fn offset_at(&self, position: usize) -> i64 {
-        let row = self.order.as_ref().map_or(position, |order| order[position] as usize);
-        self.rows.column(0).as_primitive::<Int64Type>().value(row)
+        self.offsets[self.row_at(position)]
     }
 
     /// Skips the rows outside `range`, and returns the rows that follow; `None` once the batch is exhausted.
@@ -326,13 +357,12 @@ impl DecodedBatch {
         last_offset: &mut Option<i64>,
     ) -> Result<bool, String> {
         let count = self.rows.num_rows();
-        let offsets = self.rows.column(0).as_primitive::<Int64Type>().values();
         let timestamps_us = self.rows.column(self.rows.num_columns() - 1).as_primitive::<Int64Type>().values();
-        let end = count.min(self.next + PRINT_STEP_ROWS);
+        let end = count.min(self.next + std::mem::replace(&mut self.print_rows, PRINT_STEP_ROWS));
         while self.next < end && lines.text.len() < PRINT_STEP_BYTES {
-            let row = self.order.as_ref().map_or(self.next, |order| order[self.next] as usize);
+            let row = self.row_at(self.next);
             self.next += 1;
-            let offset = offsets[row];
+            let offset = self.offsets[row];
             if !range.contains(&offset) {
                 continue;
             }
