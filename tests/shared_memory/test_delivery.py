@@ -35,10 +35,10 @@ def test_an_overrun_on_a_live_only_stream_reports_the_count_and_spares_other_sub
         with pytest.raises(NotReplayableError) as raised:
             next(rows)
         assert (raised.value.code, raised.value.details["missed"]) == ("subscriber_overrun", missed)
+        assert command.process.wait(TIMEOUT_S) != 0
         publisher.send({"id": 3, "note": "after the end"})
         broker.insert_ids(range(7, 9))
         assert [(row.stream, row["id"]) for row in take(rows, 2)] == [("t", 7), ("t", 8)]
-    assert command.process.wait(TIMEOUT_S) != 0
     assert "subscriber_overrun" in command.log.read_text()
     assert f"missed {missed} messages" in command.log.read_text()
 
@@ -52,6 +52,30 @@ def test_a_stopped_reader_gets_no_erased_row(broker):
     for reader in readers:
         reader.wait_for_id(6)
         assert (reader.ids(), reader.overruns()) == ([0, 2, 4, 6], 1), reader.name
+
+
+def test_an_erasure_reaches_the_replaced_ring_of_an_idle_reader(broker):
+    with broker.client().subscribe("t") as idle:
+        broker.wait_for_ring_users(1)
+        broker.insert([{"id": 0, "note": "erased"}])
+        first_rings = broker.rings()
+        with broker.client().subscribe("t"):
+            poll(broker.rings, lambda rings: rings - first_rings)
+            broker.erase({"note": "erased"})
+        broker.insert([{"id": 1, "note": "kept"}])
+        assert next(idle)["id"] == 1
+
+
+def test_erasing_a_row_that_was_read_interrupts_no_reader(broker):
+    broker.insert([{"id": 0, "note": "before the subscription"}])
+    with Client(broker.url, retry_timeout=0).subscribe("t") as rows:
+        for id, note in (1, "before the subscription"), (3, "read"):
+            broker.wait_for_ring_users(1)
+            broker.insert([{"id": id, "note": "read"}])
+            assert next(rows)["id"] == id
+            broker.insert([{"id": id + 1, "note": "unread"}])
+            broker.erase({"note": note})
+            assert next(rows)["id"] == id + 1
 
 
 def test_rows_larger_than_the_pipe_and_than_half_a_ring_keep_their_place():

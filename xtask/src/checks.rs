@@ -68,7 +68,8 @@ pub(crate) fn docs(job: &SubprocessJob, update: bool) -> Result {
 }
 
 fn format(job: &SubprocessJob) -> Result {
-    job.run(&mut cargo::command("fmt --all --check"))
+    job.run(&mut cargo::command("fmt --all --check"))?;
+    job.run(&mut cargo::command("fmt --check --manifest-path perf/peers/iceoryx2/Cargo.toml"))
 }
 
 /// The lines of `cargo tree ARGS`, each as `NAME VERSION FEATURES`.

@@ -309,6 +309,10 @@ async fn upgrade(
 /// Decodes the payload of a binary frame, which carries the same UTF-8 JSON as a text frame.
 #[inline]
 pub(crate) fn decode_utf8(bytes: Bytes) -> Result<Utf8Bytes, ClientError> {
+    if bytes.is_ascii() {
+        // SAFETY: ASCII is UTF-8.
+        return Ok(unsafe { Utf8Bytes::from_bytes_unchecked(bytes) });
+    }
     Utf8Bytes::try_from(bytes).map_err(|_| ClientError::Protocol("a binary frame is not UTF-8".to_owned()))
 }
 

@@ -3,7 +3,7 @@
 //! It is a sequence lock. The writer advances the tail before it overwrites bytes, and a reader checks the tail after it
 //! has copied them. So a reader that is overrun gets an error, and never a torn byte.
 
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
 use crate::mapping::SharedMapping;
@@ -63,6 +63,18 @@ impl<W: Word, M: Deref<Target = [W]>> BroadcastWriter<M> {
         self.memory[HEAD].store(self.head, Release);
     }
 
+    /// Returns the position of the first byte that is neither overwritten nor withdrawn.
+    pub fn first_valid(&self) -> u64 {
+        self.tail
+    }
+
+    /// Copies written bytes that are still valid.
+    pub fn bytes(&self, positions: Range<u64>) -> Vec<u8> {
+        let mut bytes = vec![0; (positions.end - positions.start) as usize];
+        copy_out(&self.memory, positions.start, &mut bytes);
+        bytes
+    }
+
     /// Fails the readers that have not reached `position`.
     pub fn withdraw(&mut self, position: u64) {
         self.tail = self.tail.max(position);
@@ -72,7 +84,7 @@ impl<W: Word, M: Deref<Target = [W]>> BroadcastWriter<M> {
     }
 
     /// Announces that nothing more is written, so that readers can unmap the ring.
-    pub fn retire(self) {
+    pub fn retire(&self) {
         self.memory[RETIRED].store(1, Relaxed);
     }
 }

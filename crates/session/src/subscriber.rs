@@ -499,7 +499,7 @@ impl PubSubSessionHandler {
             }
         }
         let hub = &self.hubs[stream as usize];
-        hub.feeds().for_each(|feed| engine.withdraw_ring(feed));
+        hub.feeds().for_each(|feed| engine.withdraw_from_ring(feed, is_before));
         let waiting: Vec<ConnId> =
             hub.feeds().flat_map(|feed| engine.subscribers_with_unsent(feed, is_before)).collect();
         for id in waiting {

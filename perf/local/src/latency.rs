@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -48,6 +48,10 @@ impl Samples {
     }
 }
 
+async fn poll_once<F: Future>(mut future: Pin<&mut F>) -> Poll<F::Output> {
+    std::future::poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx))).await
+}
+
 pub(crate) async fn broker(address: &StreamAddress, time: Duration) -> Result<Value> {
     let options = ConnectionOptions::default();
     let mut reader = SubscriberConnection::open(address, &options, None, None).await?;
@@ -57,7 +61,7 @@ pub(crate) async fn broker(address: &StreamAddress, time: Duration) -> Result<Va
         publisher.send(ROW.to_owned());
         // The first poll writes the frame.
         let mut reply = pin!(publisher.reply());
-        let early = std::future::poll_fn(|cx| Poll::Ready(reply.as_mut().poll(cx))).await;
+        let early = poll_once(reply.as_mut()).await;
         let row = reader.next().await?;
         samples.record(sent)?;
         if row.json() != ROW {
@@ -65,6 +69,10 @@ pub(crate) async fn broker(address: &StreamAddress, time: Duration) -> Result<Va
         }
         if early.is_pending() {
             reply.await?;
+        }
+        // A reader waits for the next row before it is published.
+        if poll_once(pin!(reader.next())).await.is_ready() {
+            return Err("received a row twice".into());
         }
         tokio::task::yield_now().await;
     }

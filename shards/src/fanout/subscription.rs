@@ -29,6 +29,7 @@ impl<S> ShardEngine<S> {
         match self.feeds.get(feed as usize) {
             Some(found) if found.slots.is_empty() && found.deflate_feed.is_none() => {
                 self.retire_ring(feed);
+                self.rings.retired.retain(|(mirror, _)| mirror.feed != feed);
                 if self.feeds[feed as usize].scheduled {
                     self.ready_feeds.retain(|listed| *listed != feed);
                     self.delayed_feeds.retain(|resting| *resting != feed);

@@ -7,18 +7,22 @@
 //! A mapping cannot be revoked. A ring is therefore given only to those who were subscribed before its first row, and is
 //! replaced after one of them has left.
 
+use std::collections::VecDeque;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::time::{Duration, Instant};
 
-use streamcast_proto::{ControlMessage, OPCODE_DETACH, RingNotice, push_frame};
+use streamcast_proto::{ControlMessage, OPCODE_DETACH, RingNotice, frame_opcode, iter_frames, push_frame};
 use streamcast_ring::{BroadcastWriter, send_with_file};
 
-use crate::connection::state::{ConnId, ConnectionPhase};
+use crate::connection::state::{ConnId, Connection, ConnectionPhase};
 use crate::engine::{ATTACHED, BLOCKED, FeedId, HELD, PRIVATE_OUTPUT, ShardEngine};
 use crate::net::peer::is_unix_socket;
 
 /// Capacity of a feed's ring. A batch of more than half of it goes over the sockets.
 const RING_BYTES: u64 = 8 << 20;
+
+/// Least size of a section, which is the unit in which a ring is searched for erased rows.
+const SECTION_BYTES: u64 = 16 << 10;
 
 /// Interval between the attempts to attach waiting subscribers.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(1);
@@ -27,7 +31,7 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_ATTACHMENTS_PER_S: u8 = 8;
 
 pub(crate) struct FeedMirror {
-    feed: u32,
+    pub(crate) feed: u32,
     /// Identifies the ring within the shard.
     ring: u64,
     writer: BroadcastWriter,
@@ -36,8 +40,8 @@ pub(crate) struct FeedMirror {
     position: u64,
     /// The position in the feed of the first row that was written.
     first_row: Option<u64>,
-    /// The position in the ring after the last row.
-    rows_end: u64,
+    /// Divides the ring into sections that each start with a row. Ascending, and valid.
+    sections: VecDeque<u64>,
     last_ticket: u64,
     /// Number of attached subscribers.
     pub(super) readers: usize,
@@ -46,6 +50,39 @@ pub(crate) struct FeedMirror {
 }
 
 impl FeedMirror {
+    /// Records that a row is about to be written.
+    fn begin_rows(&mut self) {
+        let position = self.writer.position();
+        if self.sections.back().is_none_or(|last| position - last >= SECTION_BYTES) {
+            self.sections.push_back(position);
+        }
+    }
+
+    fn drop_overwritten_sections(&mut self) {
+        while self.sections.pop_front_if(|start| *start < self.writer.first_valid()).is_some() {}
+    }
+
+    /// Returns the position after the leading rows that `matches_frame` accepts, or `None` if there are none. The bytes
+    /// before the first section cannot be parsed, and count as such rows.
+    fn end_of_leading(&mut self, mut matches_frame: impl FnMut(&[u8]) -> bool) -> Option<u64> {
+        self.drop_overwritten_sections();
+        let ends = self.sections.iter().copied().skip(1).chain([self.writer.position()]);
+        let sections: Vec<_> = self.sections.iter().zip(ends).map(|(start, end)| *start..end).collect();
+        let starts_with_match = |section: &std::ops::Range<u64>| {
+            iter_frames(&self.writer.bytes(section.clone())).next().is_some_and(&mut matches_frame)
+        };
+        let Some(last) = sections[..sections.partition_point(starts_with_match)].last() else {
+            let first = self.sections.front().copied().unwrap_or(self.writer.position());
+            return (self.writer.first_valid() > 0).then_some(first);
+        };
+        let (mut position, mut end) = (last.start, last.start);
+        for frame in iter_frames(&self.writer.bytes(last.clone())) {
+            position += frame.len() as u64;
+            end = if frame_opcode(frame) != OPCODE_DETACH && matches_frame(frame) { position } else { end };
+        }
+        Some(end)
+    }
+
     fn write_detach(&mut self, ticket: &[u8]) {
         let mut frame = Vec::new();
         push_frame(&mut frame, OPCODE_DETACH, ticket);
@@ -85,12 +122,15 @@ impl<S> ShardEngine<S> {
         }
     }
 
-    /// Makes the readers of a feed's ring that have unread rows resume by replay, and ends the ring. Call it when rows
-    /// are erased.
-    pub fn withdraw_ring(&mut self, feed: FeedId) {
-        if let Some(index) = self.mirror_index(feed.0) {
-            let mirror = &mut self.rings.mirrors[index];
-            mirror.writer.withdraw(mirror.rows_end);
+    /// Withdraws the leading rows of a feed's ring that `matches_frame` accepts, and then ends the ring. A reader that has
+    /// not read them all resumes by replay.
+    pub fn withdraw_from_ring(&mut self, feed: FeedId, mut matches_frame: impl FnMut(&[u8]) -> bool) {
+        let mut withdraw = |mirror: &mut FeedMirror| {
+            let end = (mirror.feed == feed.0).then(|| mirror.end_of_leading(&mut matches_frame)).flatten();
+            end.inspect(|end| mirror.writer.withdraw(*end)).is_some()
+        };
+        self.rings.retired.iter_mut().for_each(|(mirror, _)| _ = withdraw(mirror));
+        if self.rings.mirrors.iter_mut().any(withdraw) {
             self.retire_ring(feed.0);
             self.rings.erased_feeds.push(feed.0);
         }
@@ -110,8 +150,25 @@ impl<S> ShardEngine<S> {
     pub(crate) fn retire_ring(&mut self, feed: u32) {
         if let Some(index) = self.mirror_index(feed) {
             self.detach_readers(index);
-            self.rings.mirrors.swap_remove(index).writer.retire();
+            let mirror = self.rings.mirrors.swap_remove(index);
+            mirror.writer.retire();
+            let has_file = |id: &ConnId| {
+                self.conn(*id).and_then(|conn| conn.ring_subscriber.as_ref()).is_some_and(|it| it.ring == mirror.ring)
+            };
+            let readers: Vec<_> = self.feeds[feed as usize].slots.iter().map(|it| it.conn).filter(has_file).collect();
+            self.rings.retired.extend((!readers.is_empty()).then_some((mirror, readers)));
         }
+    }
+
+    /// Unmaps the retired rings whose readers have gone or have emptied their sockets. Until then, an erasure reaches them.
+    pub(super) fn release_retired_rings(&mut self) {
+        let mut retired = std::mem::take(&mut self.rings.retired);
+        retired.retain_mut(|(mirror, readers)| {
+            let is_in_feed = |conn: &&Connection<S>| conn.subscription.is_some_and(|(feed, _)| feed == mirror.feed);
+            readers.retain(|id| self.conn(*id).filter(is_in_feed).is_some_and(|conn| conn.unacked_bytes() > 0));
+            !readers.is_empty()
+        });
+        self.rings.retired = retired;
     }
 
     fn detach_readers(&mut self, index: usize) {
@@ -187,6 +244,7 @@ impl<S> ShardEngine<S> {
                 self.detach_readers(index);
                 continue;
             }
+            mirror.begin_rows();
             let mut position = start;
             while let Some(segment) = feed.ring.segment_at(position) {
                 position += segment.with_bytes(position, usize::MAX, |bytes| {
@@ -196,7 +254,8 @@ impl<S> ShardEngine<S> {
             }
             mirror.writer.publish(feed.ring.lag_frames(start) as u64);
             mirror.writer.wake();
-            (mirror.first_row, mirror.rows_end) = (mirror.first_row.or(Some(start)), mirror.writer.position());
+            mirror.first_row.get_or_insert(start);
+            mirror.drop_overwritten_sections();
             for slot in feed.slots.iter_mut().filter(|slot| slot.flags & ATTACHED != 0) {
                 slot.position = end;
                 self.counters.delivered_frames_total += slot.count_delivered(&feed.ring);
@@ -262,7 +321,7 @@ impl<S> ShardEngine<S> {
             file,
             position,
             first_row: None,
-            rows_end: 0,
+            sections: VecDeque::new(),
             last_ticket: 0,
             readers: 0,
             is_stale: false,

@@ -22,6 +22,8 @@ pub(crate) struct ShardRings {
     is_exhausted: bool,
     failure_log: LogRateLimiter,
     pub(super) mirrors: Vec<FeedMirror>,
+    /// Rings that were replaced, each with the readers that may still be reading it.
+    pub(crate) retired: Vec<(FeedMirror, Vec<ConnId>)>,
     pub(super) last_ring: u64,
     /// The feeds that have had an erasure since the last tick. They get no ring until then.
     pub(super) erased_feeds: Vec<u32>,
@@ -42,6 +44,7 @@ impl ShardRings {
             is_exhausted: false,
             failure_log: LogRateLimiter::default(),
             mirrors: Vec::new(),
+            retired: Vec::new(),
             last_ring: 0,
             erased_feeds: Vec::new(),
             waiting: Vec::new(),
@@ -69,6 +72,7 @@ impl<S> ShardEngine<S> {
     /// Replaces the rings whose readers have changed, and resets the limits per second. It must follow the
     /// application's tick, so that a reader whose grant has ended there sees no further row.
     pub(crate) fn tick_rings(&mut self) {
+        self.release_retired_rings();
         self.retire_stale_rings();
         let rings = &mut self.rings;
         rings.charge.set(rings.allocator.used_bytes() as usize);

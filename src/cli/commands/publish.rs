@@ -46,7 +46,8 @@ const SERIAL_BATCH_ROWS: u32 = 4_000;
     "publish ws://127.0.0.1:8765/trades rows.ndjson --publisher import-1 --refused rejected.ndjson",
 ]))]
 pub(crate) struct PublishCommandArgs {
-    /// Stream name, or URL `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM`; STREAMCAST_TOKEN supplies a bearer token
+    /// Stream name, or URL `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM` or `shm:///SOCKET:/STREAM`;
+    /// STREAMCAST_TOKEN supplies a bearer token
     stream: String,
     /// Input file; - is stdin
     #[arg(default_value = "-")]

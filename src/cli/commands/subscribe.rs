@@ -52,7 +52,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
     "subscribe trades quotes --merged --since 1h --speed 10",
 ]))]
 pub(crate) struct SubscribeCommandArgs {
-    /// Stream name, or URL `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM`; STREAMCAST_TOKEN supplies a bearer token
+    /// Stream name, or URL `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM` or `shm:///SOCKET:/STREAM`;
+    /// STREAMCAST_TOKEN supplies a bearer token
     stream: String,
     /// More streams of the same broker; any name can be a prefix followed by * [default: none]
     #[arg(value_parser = parse_name)]

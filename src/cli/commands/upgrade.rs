@@ -19,8 +19,8 @@ const STATUS_POLL: Duration = Duration::from_millis(20);
 
 /// Replace a running broker's binary without closing plain connections
 ///
-/// The broker checks the binary and executes it with the same arguments. TLS and compressed connections are closed with
-/// 1012. Run it on the broker's host, as root or as the broker's user.
+/// The broker checks the binary and executes it with the same arguments. TLS connections, compressed ones and
+/// publishers in shared memory are closed with 1012. Run it on the broker's host, as root or as the broker's user.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["upgrade --root data", "upgrade --binary /opt/new/streamcast-uring --spread 5"]))]
 pub(crate) struct UpgradeCommandArgs {

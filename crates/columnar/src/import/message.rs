@@ -55,11 +55,19 @@ impl PublishedArrowRows {
     /// Returns the equivalent JSON publish frame: `[row, …]`, or `[seq, [row, …]]` with a sequence number.
     #[must_use]
     pub fn to_publish_frame(&self) -> Vec<u8> {
-        let (start, end) = self.first_seq.map_or(("[".to_owned(), "]"), |seq| (format!("[{seq},["), "]]"));
-        let mut frame = start.into_bytes();
-        frame.extend(self.ndjson.trim_ascii_end().iter().map(|&byte| if byte == b'\n' { b',' } else { byte }));
-        frame.extend_from_slice(end.as_bytes());
-        frame
+        let (start, end) = self.first_seq.map_or((String::new(), ""), |seq| (format!("[{seq},"), "]"));
+        self.to_array_between(&start, end)
+    }
+
+    /// Returns the rows as a JSON array, between two texts.
+    #[must_use]
+    pub fn to_array_between(&self, start: &str, end: &str) -> Vec<u8> {
+        let rows = self.ndjson.trim_ascii_end();
+        let mut text = [start.as_bytes(), b"[", rows, b"]", end.as_bytes()].concat();
+        text[start.len() + 1..][..rows.len()]
+            .iter_mut()
+            .for_each(|byte| *byte = if *byte == b'\n' { b',' } else { *byte });
+        text
     }
 }
 
@@ -102,7 +110,12 @@ fn decode_rows(message: &[u8], layout: &TableLayout) -> Result<PublishedArrowRow
         let printers =
             columns.iter().zip(&converted.columns).map(|(it, array)| ColumnJsonPrinter::for_column(it, array));
         let printers = printers.collect::<Result<Vec<_>, _>>().map_err(PublishFrameError::Rejected)?;
+        let before = ndjson.len();
         for row in 0..converted.rows {
+            // Growing by doubling would copy the text several times.
+            if row == 1 {
+                ndjson.reserve(((ndjson.len() - before + 16) * converted.rows).min(4 * message.len()));
+            }
             if layout.schema().is_any_object() {
                 ndjson.extend_from_slice(converted.columns[0].as_string::<i32>().value(row).as_bytes());
             } else {

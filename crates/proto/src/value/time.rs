@@ -142,6 +142,16 @@ fn number(digits: &[u8]) -> Result<i64, ValueError> {
     })
 }
 
+/// The decimal digits of the numbers below 100.
+const DIGIT_PAIRS: [[u8; 2]; 100] = {
+    let (mut pairs, mut number) = ([[0; 2]; 100], 0);
+    while number < 100 {
+        pairs[number as usize] = [b'0' + number / 10, b'0' + number % 10];
+        number += 1;
+    }
+    pairs
+};
+
 /// Appends microseconds since the Unix epoch as `2025-03-04T05:06:07.123456Z`, without quotes.
 ///
 /// Within [`TIMESTAMP_RANGE_MICROS`] these texts sort like the instants. A year that does not have four digits is
@@ -149,21 +159,19 @@ fn number(digits: &[u8]) -> Result<i64, ValueError> {
 pub fn write_timestamp(out: &mut Vec<u8>, micros: i64) {
     let (seconds, fraction) = (micros.div_euclid(MICROS_PER_SECOND), micros.rem_euclid(MICROS_PER_SECOND));
     let (year, month, day) = date_from_days(seconds.div_euclid(SECONDS_PER_DAY));
-    let time = seconds.rem_euclid(SECONDS_PER_DAY);
+    let (time, fraction) = (seconds.rem_euclid(SECONDS_PER_DAY) as u32, fraction as u32);
     let mut text = *b"0000-00-00T00:00:00.000000Z";
-    let mut put = |digits: std::ops::Range<usize>, mut value: i64| {
-        for digit in text[digits].iter_mut().rev() {
-            *digit = b'0' + (value % 10) as u8;
-            value /= 10;
-        }
-    };
-    put(0..4, year.abs());
-    put(5..7, month);
-    put(8..10, day);
-    put(11..13, time / 3600);
-    put(14..16, time / 60 % 60);
-    put(17..19, time % 60);
-    put(20..26, fraction);
+    let mut put = |at: usize, value: u32| text[at..at + 2].copy_from_slice(&DIGIT_PAIRS[value as usize % 100]);
+    put(0, year.unsigned_abs() as u32 / 100);
+    put(2, year.unsigned_abs() as u32);
+    put(5, month as u32);
+    put(8, day as u32);
+    put(11, time / 3600);
+    put(14, time / 60 % 60);
+    put(17, time % 60);
+    put(20, fraction / 10_000);
+    put(22, fraction / 100);
+    put(24, fraction);
     if !(0..=9999).contains(&year) {
         out.extend_from_slice(format!("{}{:02}", if year < 0 { '-' } else { '+' }, year.abs() / 10_000).as_bytes());
     }

@@ -5,6 +5,9 @@ use std::ops::Range;
 use streamcast_journal::{ErasureMarker, RowPage, StoredRow};
 use streamcast_streams::{CommittedBatch, CursorCodec, PageOfRows, ROW_OVERHEAD_BYTES, rfc3339_millis};
 
+/// Bytes that a server-sent event adds to an entry.
+const EVENT_OVERHEAD_BYTES: usize = 40;
+
 /// Renders the response to an insert without the `entries` array.
 #[must_use]
 pub(crate) fn insert_response(codec: &CursorCodec, batch: &CommittedBatch) -> Vec<u8> {
@@ -66,21 +69,48 @@ fn summary(codec: &CursorCodec, batch: &CommittedBatch) -> Vec<u8> {
     out
 }
 
-/// Appends one entry as a JSON object with its id, cursor, offset, timestamp and batch id.
-fn entry(out: &mut Vec<u8>, codec: &CursorCodec, StoredRow { offset, ts_us, json }: StoredRow<'_>) {
-    push(out, r#"{"id":""#);
-    codec.push_entry_id(out, offset);
-    push(out, r#"","cursor":""#);
-    codec.push_cursor(out, offset + 1);
-    push(out, r#"","offset":"#);
-    push_number(out, offset);
-    push(out, r#","ts":"#);
-    push_number(out, ts_us);
-    push(out, r#","batchId":""#);
-    codec.push_batch_id(out, ts_us);
-    push(out, r#"","entry":"#);
-    out.extend_from_slice(json);
-    out.push(b'}');
+/// Renders entries. It keeps the last batch id, which consecutive rows usually share.
+struct EntryWriter<'c> {
+    codec: &'c CursorCodec,
+    ts_us: Option<i64>,
+    /// The text between an entry's offset and its row.
+    batch: Vec<u8>,
+}
+
+impl<'c> EntryWriter<'c> {
+    fn new(codec: &'c CursorCodec) -> Self {
+        Self { codec, ts_us: None, batch: Vec::new() }
+    }
+
+    /// Appends one entry as a JSON object with its id, cursor, offset, timestamp and batch id. `cursor` is the position in
+    /// `out` of its cursor, if that was already written.
+    fn push(
+        &mut self,
+        out: &mut Vec<u8>,
+        StoredRow { offset, ts_us, json }: StoredRow<'_>,
+        cursor: Option<Range<usize>>,
+    ) {
+        if self.ts_us.replace(ts_us) != Some(ts_us) {
+            self.batch.clear();
+            push(&mut self.batch, r#","ts":"#);
+            push_number(&mut self.batch, ts_us);
+            push(&mut self.batch, r#","batchId":""#);
+            self.codec.push_batch_id(&mut self.batch, ts_us);
+            push(&mut self.batch, r#"","entry":"#);
+        }
+        push(out, r#"{"id":""#);
+        self.codec.push_entry_id(out, offset);
+        push(out, r#"","cursor":""#);
+        match cursor {
+            Some(cursor) => out.extend_from_within(cursor),
+            None => self.codec.push_cursor(out, offset + 1),
+        }
+        push(out, r#"","offset":"#);
+        push_number(out, offset);
+        out.extend_from_slice(&self.batch);
+        out.extend_from_slice(json);
+        out.push(b'}');
+    }
 }
 
 /// Appends an erasure marker as a JSON object with the ids of the erased entries.
@@ -110,11 +140,12 @@ pub(crate) fn page(codec: &CursorCodec, page: &PageOfRows) -> Vec<u8> {
     let bytes: usize = page.chunks.iter().map(RowPage::bytes).sum();
     let mut out = Vec::with_capacity(bytes + page.rows * ROW_OVERHEAD_BYTES + page.erasure_bytes + 256);
     push(&mut out, r#"{"entries":["#);
+    let mut entries = EntryWriter::new(codec);
     for (index, row) in page.iter().enumerate() {
         if index > 0 {
             out.push(b',');
         }
-        entry(&mut out, codec, row);
+        entries.push(&mut out, row, None);
     }
     for (index, marker) in page.erasures.iter().enumerate() {
         push(&mut out, if index == 0 { r#"],"erasures":["# } else { "," });
@@ -154,18 +185,21 @@ impl LineFormat {
         out: &mut Vec<u8>,
         codec: &CursorCodec,
         (offset, event): (i64, &str),
-        push_json: impl FnOnce(&mut Vec<u8>),
+        push_json: impl FnOnce(&mut Vec<u8>, Option<Range<usize>>),
     ) {
+        let mut cursor = None;
         if self == Self::Events {
             push(out, event);
             push(out, "id: ");
+            let start = out.len();
             codec.push_cursor(out, offset + 1);
+            cursor = Some(start..out.len());
             push(out, "\n");
         }
         if self != Self::Ndjson {
             push(out, "data: ");
         }
-        push_json(out);
+        push_json(out, cursor);
         push(out, if self == Self::Ndjson { "\n" } else { "\n\n" });
     }
 }
@@ -194,17 +228,19 @@ pub(crate) fn lines_from(
     bytes: usize,
 ) -> Vec<u8> {
     let codec = &codec.with_since(page.since_ns);
-    let mut out = Vec::new();
+    let overhead_bytes = ROW_OVERHEAD_BYTES + if format == LineFormat::Events { EVENT_OVERHEAD_BYTES } else { 0 };
+    let rest = page.chunks.iter().skip(at.chunk).map(|chunk| chunk.bytes() + chunk.len() * overhead_bytes);
+    let (mut out, mut entries) = (Vec::with_capacity(rest.sum::<usize>().min(bytes)), EntryWriter::new(codec));
     let mut push_markers_below = |out: &mut Vec<u8>, offset: i64| {
         while let Some(marker) = page.erasures.get(at.marker).filter(|marker| marker.offset < offset) {
-            format.push_item(out, codec, (marker.offset, "event: erasure\n"), |out| erasure(out, codec, marker));
+            format.push_item(out, codec, (marker.offset, "event: erasure\n"), |out, _| erasure(out, codec, marker));
             at.marker += 1;
         }
     };
     while let Some(chunk) = page.chunks.get(at.chunk) {
         while let Some(row) = chunk.get(at.row) {
             push_markers_below(&mut out, row.offset);
-            format.push_item(&mut out, codec, (row.offset, ""), |out| entry(out, codec, row));
+            format.push_item(&mut out, codec, (row.offset, ""), |out, cursor| entries.push(out, row, cursor));
             at.row += 1;
             if out.len() >= bytes {
                 return out;
@@ -276,7 +312,7 @@ mod tests {
     fn page_is_valid_json_within_its_estimated_size() {
         let rows = [5, 6, 7, 8, i64::MAX - 1].map(|offset| StoredRow { offset, ts_us: 1 << 51, json: b"{}" });
         let mut last = Vec::new();
-        entry(&mut last, &codec(), rows[4]);
+        EntryWriter::new(&codec()).push(&mut last, rows[4], None);
         assert!(last.len() < rows[4].json.len() + RowPage::INDEX_ENTRY_BYTES + ROW_OVERHEAD_BYTES, "{}", last.len());
         let chunks = rows.chunks(3).map(|rows| rows.iter().copied().collect()).collect();
         let rows = PageOfRows { chunks, next: Some(i64::MAX), ..PageOfRows::default() };

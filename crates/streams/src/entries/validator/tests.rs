@@ -385,7 +385,7 @@ fn failure_indexes_account_for_schema_violations() {
 
 #[test]
 fn validation_stops_at_the_deadline() {
-    let validator = compile_stored("entry.a == 1").expect("compiles");
+    let validator = compile_stored("entry.a + 1 == 2").expect("compiles");
     let error =
         validator.check(&rows(&[r#"{"a":1}"#]), None, Instant::now() - Duration::from_secs(1)).expect_err("late");
     assert_eq!(error.kind, ErrorKind::Unavailable);

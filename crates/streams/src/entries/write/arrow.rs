@@ -44,7 +44,7 @@ impl StreamService {
             }
             let key = &rows.idempotency_key;
             let start = format!(r#"{{"idempotencyKey":{},"returnEntryIds":false,"entries":"#, serde_json::json!(key));
-            Ok([start.as_bytes(), &rows.to_publish_frame(), b"}"].concat())
+            Ok(rows.to_array_between(&start, "}"))
         };
         let body = self.run_blocking(convert).await?;
         Ok((shrink_to(permit, body.len()), body.into()))
