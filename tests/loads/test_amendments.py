@@ -67,7 +67,9 @@ def test_a_query_sees_the_old_row_or_the_new_one(market):
     thread.start()
     counts = set()
     while thread.is_alive() or not counts:
-        counts.add(market.call("call", "POST", "/v1/query", {"sql": "SELECT count(*) FROM s WHERE id = 2"}).json["rows"][0][0])
+        answer = market.call("call", "POST", "/v1/query", {"sql": "SELECT count(*) FROM s WHERE id = 2"})
+        assert answer.status == 200, answer.json
+        counts.add(answer.json["rows"][0][0])
     assert (counts, set(answers), prices(market)[-1]) == ({1}, {200}, [2, 59])
 
 

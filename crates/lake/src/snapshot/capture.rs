@@ -98,8 +98,15 @@ impl TableMaintenanceService {
             let attached = state.as_ref().map(|state| state.attach_lock.read());
             let snapshot = self.capture(&metadata, floor, &lease, max_copy_bytes);
             drop(attached);
+            // Rows that were sealed after the files were listed may have left the journal before they could be copied.
+            let missed_copy = |StreamReadSnapshot { unsealed, .. }: &StreamReadSnapshot| {
+                let view = self.view_of(&metadata, &metadata.live_log.name);
+                unsealed.copied_bytes() == 0 && view.is_some_and(|view| view.sealed_end > unsealed.offsets().start)
+            };
+            let is_outdated = max_copy_bytes > 0
+                && matches!(&snapshot, Ok(Some(it)) if !it.unsealed.offsets().is_empty() && missed_copy(it));
             // An error counts only if no migration or retention pass can have caused it.
-            if self.metadata_of(&record)? == metadata {
+            if !is_outdated && self.metadata_of(&record)? == metadata {
                 return snapshot;
             }
         }
