@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use streamcast_ring::{PipeWriter, SharedMapping, receive_with_file, send_with_file};
 use tokio::io::{AsyncWrite as _, Interest, ReadBuf};
@@ -15,11 +15,13 @@ pub(crate) struct RingSocket {
     /// The files that have arrived, in the order of their notices.
     pub(crate) files: VecDeque<OwnedFd>,
     pipe: Option<PipeWriter>,
+    /// The task that waits for room in the pipe. Any input wakes it, because it may contain the broker's pong.
+    blocked_writer: Option<Waker>,
 }
 
 impl RingSocket {
     pub(crate) fn new(stream: UnixStream) -> Self {
-        Self { stream, files: VecDeque::new(), pipe: None }
+        Self { stream, files: VecDeque::new(), pipe: None, blocked_writer: None }
     }
 
     /// Sends all further output through the pipe that came with the upgrade. Without one, the socket stays in use.
@@ -36,6 +38,7 @@ impl RingSocket {
                 received => {
                     let (count, file) = received?;
                     self.files.extend(file);
+                    self.blocked_writer.take().into_iter().for_each(Waker::wake);
                     buffer.advance(count);
                     return Poll::Ready(Ok(()));
                 }
@@ -51,6 +54,10 @@ impl RingSocket {
             // A full socket wakes the broker too, and the read side reports a closed one.
             let _ = send_with_file(&self.stream, &[0], None);
         }
-        if count == 0 && !bytes.is_empty() { Poll::Pending } else { Poll::Ready(Ok(count)) }
+        if count == 0 && !bytes.is_empty() {
+            self.blocked_writer = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        Poll::Ready(Ok(count))
     }
 }
